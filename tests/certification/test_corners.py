@@ -104,7 +104,7 @@ def test_a_smooth_minimum_takes_few_calls_to_check(bounds, monkeypatch):
         return result.nfev
 
     with_check = count_calls()
-    monkeypatch.setattr("fallline._engine.certificate.by_values.value_check._search_around", lambda *given: given[3])
+    monkeypatch.setattr("fallline._engine.certificate.by_values.value_check._search_around", lambda *given: given[2])
     num_face_rays = 1 if bounds else 0  # only the second bound is active
     assert 4 <= with_check - count_calls() - num_face_rays <= 8
 

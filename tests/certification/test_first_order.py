@@ -98,7 +98,7 @@ def test_the_verdict_trusts_neither_the_face_nor_the_multipliers(x, multiplier, 
         return dataclasses.replace(measurements, **claim), None
 
     monkeypatch.setattr(examine, "_measure", accept)
-    monkeypatch.setattr(examine, "check_by_values", lambda problem, x, measurements, finding, *_, **__: finding)
+    monkeypatch.setattr(examine, "check_by_values", lambda budget, measurements, finding, *_, **__: finding)
     budget = LinearConstraint(np.ones(2) / unit, ub=1)
     certificate = fl.certify(lambda x: -np.asarray(x) @ [1, 2] / unit, unit * np.array(x), lower=0, constraints=budget)
     assert certificate.is_minimum == is_minimum

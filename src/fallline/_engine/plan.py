@@ -95,8 +95,8 @@ class ProblemTraits:
     def has_jax_hessians(self) -> bool:
         """Whether JAX has exact second derivatives of all functions, as far as is known."""
         compiled = [part for part in self._problem.unstacked_functions if isinstance(part, Compiled)]
-        is_exact = isinstance(self._problem.objective.function, Compiled) and all(f.has_all_modes for f in compiled)
-        return is_exact and self._problem.traced() is not None
+        is_compiled = isinstance(self._problem.objective.function, Compiled)
+        return is_compiled and all(part.has_exact_products for part in compiled) and self._problem.traced() is not None
 
     @functools.cached_property
     def is_convex_quadratic_program(self) -> bool:

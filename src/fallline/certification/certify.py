@@ -269,7 +269,7 @@ def _try_low_memory_tests(
             "key", got=None, expected=f"a key or a seed: with {adapter.size} real variables Lanczos starts at random"
         )
     random = limits.random_generator()
-    return certify_module(problem, point=x, x=None, limits=limits, random=random, start_time=start_time)
+    return certify_module(problem, point=x, limits=limits, random=random, start_time=start_time)
 
 
 def escape(certificate: Certificate) -> PyTree:

@@ -16,6 +16,7 @@ from jaxtyping import Array, Float, PyTree
 from .._engine.certificate.examine import is_factorized_minimum
 from .._engine.plan import Algorithm
 from .._engine.problem.conversion import host_problem
+from .._engine.problem.problem import Variables as HostVariables
 from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
 from .._engine.problem.specification import ProblemSpec, open_host_problem
 from .._engine.solver import DefaultSolver
@@ -308,7 +309,7 @@ def _is_at_minimum(problem: Problem, x: PyTree) -> bool:
     flat_x = _flatten(x)
     no_bound = np.full(flat_x.size, np.inf)
     try:
-        host = host_problem(problem, x, lambda x: x, -no_bound, no_bound)
+        host = host_problem(problem, HostVariables(x, lambda x: x, -no_bound, no_bound))
         return is_factorized_minimum(host, flat_x.astype(np.float64), None, _NEWTON_ROUNDINGS * host.machine_epsilon)
     except (*NO_DERIVATIVE_ERRORS, FalllineError):
         return False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import time
 from typing import NamedTuple
 
@@ -123,7 +122,6 @@ def _test_optimality(
     budget: Budget, multipliers: np.ndarray | None
 ) -> tuple[Measurements, ActiveSetModel | None, Finding]:
     """Test the KKT conditions and nearby values. Convex kinks have a special test, which includes these conditions."""
-    check_values = functools.partial(check_by_values, budget.problem, budget.x)
     on_kinks = _measure_if_on_kinks(budget)
 
     # Unless the special test proves a minimum, the general test runs too, and wins if it decides.
@@ -132,8 +130,8 @@ def _test_optimality(
         is_decided = general.on_face.is_minimum or general.on_face.lower_point is not None
         if on_kinks is None or is_decided:
             finding = check_kkt_conditions(budget, general, model)
-            return general, model, check_values(general, finding, model, has_tested_kinks=False)
-    return on_kinks, None, check_values(on_kinks, on_kinks.on_face, None, has_tested_kinks=True)
+            return general, model, check_by_values(budget, general, finding, model, has_tested_kinks=False)
+    return on_kinks, None, check_by_values(budget, on_kinks, on_kinks.on_face, None, has_tested_kinks=True)
 
 
 def is_factorized_minimum(
@@ -237,12 +235,13 @@ def _factorize(budget: Budget, multipliers: np.ndarray | None) -> tuple[Measurem
     problem = budget.problem
     limits = budget.limits
     x = budget.x
+    tolerance = limits.tolerance_for_dtype(problem.dtype)
     problem.objective.function.noise(x)  # The steps of differences may be left from another run.
     if problem.constraints is not None and multipliers is None:
         x = move_onto_nearby_bounds(problem, x)
-        multipliers = estimate_multipliers(problem, x, limits.tolerance_for_dtype(problem.dtype))
+        multipliers = estimate_multipliers(problem, x, tolerance)
     model = ActiveSetModel(problem, x, multipliers)
-    measurements = measure_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
+    measurements = measure_by_factorization(model, tolerance, limits.curvature_tolerance)
     note_dependent_constraints(measurements, model)
     return measurements, model
 

@@ -83,12 +83,12 @@ class _FunctionWithKinks:
     @functools.cached_property
     def gap_function(self) -> Compiled:
         return self.function.derive_function(
-            Compiled, _ProgramMethod(self.program, "gaps"), self.generic_parameters, self.layout.size
+            _ProgramMethod(self.program, "gaps"), self.generic_parameters, self.layout.size
         )
 
     def value_function(self) -> Compiled:
         kind = _RelaxedFunction if self.function.is_scalar else Compiled
-        return self.function.derive_function(kind, _ProgramMethod(self.program, "values"), self.generic_parameters)
+        return self.function.derive_substitute(kind, _ProgramMethod(self.program, "values"), self.generic_parameters)
 
     def _evaluate_with_offsets(
         self, output: str, size: int, x: np.ndarray, parameters: Parameters, offsets: np.ndarray
@@ -96,7 +96,7 @@ class _FunctionWithKinks:
         """Return the program's `output` of this `size`, where each kink's value is raised by its entries' offset."""
         is_first = np.diff(self.layout.kink_of_entry, prepend=-1) > 0
         parameters = parameters._replace(offsets=offsets[is_first].astype(self.function.dtype))
-        function = self.function.derive_function(Compiled, _ProgramMethod(self.program, output), parameters, size)
+        function = self.function.derive_function(_ProgramMethod(self.program, output), parameters, size)
         return function.values_without_derivatives(x)
 
     def kink_weights(
@@ -216,7 +216,6 @@ def _sample_hinges(function: Compiled, trace: FlatTrace, problem: HostProblem, x
 
     # Compile a function of x that returns a − b, p and q of all hinges in one long vector.
     compute_hinge_vectors = function.derive_function(
-        function_class=Compiled,
         output=_ProgramMethod(trace, name="hinge_differences"),
         problem=Parameters(function.data),
         size=_NUM_HINGE_OUTPUTS * sum(array_sizes),
@@ -285,8 +284,7 @@ class Relaxation:
         # A sum of squares may also be available as one scalar function, whose gradient is cheaper to compute.
         objective = problem.objective
         if isinstance(objective, Squares) and objective.as_scalar is not None:
-            scalar_objective = Scalar(objective.as_scalar())
-            scalar_objective.calls = objective.calls
+            scalar_objective = Scalar(objective.as_scalar(), objective.calls)
             problem = dataclasses.replace(problem, objective=scalar_objective)
 
         with np.errstate(all="ignore"):

@@ -72,7 +72,7 @@ class Findings:
         self.ends = sorted([*others, end], key=lambda end: end.rank)[: self._max_ends]
         is_lowest = not self._improvements or end.value < self._improvements[-1][1]
         if end is self.best and is_lowest:
-            self._improvements.append((self._count_work(), end.value))
+            self._improvements.append((self.count_work(), end.value))
 
     def count_chain(self, end: End) -> None:
         """Note the last end of an independent chain."""
@@ -89,7 +89,8 @@ class Findings:
         if end is self.first:
             self.first = finished
 
-    def _count_work(self) -> float:
+    def count_work(self) -> float:
+        """Return the work of the call so far, in gradients."""
         return count_work(self._problem, self._problem.count_calls())
 
     def summarize(self, value: float, num_starts: int) -> Multistart:
@@ -98,7 +99,7 @@ class Findings:
         if len(chain_values) and chain_values[0] > self._add_tie(value):  # The answer is the end of a single descent.
             chain_values = np.append(value, chain_values)
         improvements = [(work, lowest) for work, lowest in self._improvements if self._add_tie(lowest) >= value]
-        work, lowest_values = np.transpose([*improvements, (self._count_work(), value)])
+        work, lowest_values = np.transpose([*improvements, (self.count_work(), value)])
         return Multistart(
             first_value=self.first.value if self.first.is_valid else np.nan,
             best_value=value,

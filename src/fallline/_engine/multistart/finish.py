@@ -59,12 +59,12 @@ class Finisher:
             if is_known or (is_loser and not finishes_all and end.kind is not EndKind.SETTLED):
                 continue
 
-            earlier_work = self._count_work()
+            earlier_work = self.findings.count_work()
             is_brief = is_loser and not self.has_given_starts
             solved = self._finish(end, self._limit_steps_of_loser(work_for_losers) if is_brief else None)
             if is_brief and solved.termination is Ending.STEP_LIMIT and rank_of(solved) < min(map(rank_of, solutions)):
                 solved = self.solver.finish_and_certify(solved.run)  # It has turned out to be no loser.
-            last_work = self._count_work() - earlier_work
+            last_work = self.findings.count_work() - earlier_work
             work_for_losers -= is_loser * last_work
 
             finished = end_of_solution(self.solver.problem, solved)
@@ -120,15 +120,12 @@ class Finisher:
         problem = self.solver.problem
         return count_work(problem, {"hvp": len(problem.lower)})
 
-    def _count_work(self) -> float:
-        return count_work(self.solver.problem, self.solver.problem.count_calls())
-
     def _limit_work_for_losers(self) -> float:
         if self.has_given_starts:
             return np.inf
         problem = self.solver.problem
         calls_per_gradient = len(problem.lower) if problem.objective.function.has_differenced_jacobian else 1
-        work_so_far = self._count_work() / self.search_speedup
+        work_so_far = self.findings.count_work() / self.search_speedup
         return max(_SHARE_OF_LOSERS * work_so_far, _MIN_CALLS_FOR_LOSERS / calls_per_gradient)
 
     def _limit_steps_of_loser(self, work: float) -> int:

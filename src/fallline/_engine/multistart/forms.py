@@ -39,8 +39,7 @@ class ProblemForms:
             return problem
         function = compile_scalar_objective(prepared.problem, problem.template, problem.lower, problem.upper)
         function.serves_descent = True
-        objective = Scalar(function)
-        objective.calls = problem.objective.calls
+        objective = Scalar(function, problem.objective.calls)
         route = choose_route(HessianCost(function.work, function.n), problem.template)
         return dataclasses.replace(problem, objective=objective, route=route)
 

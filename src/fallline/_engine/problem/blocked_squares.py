@@ -115,7 +115,7 @@ class BlockedSquares(Squares):
 
         def compile_sum(blocked_sum: Callable[[Blocks, PyTree], Array], size: int) -> Compiled:
             """Compile x ↦ blocked_sum(blocks, x), which returns `size` numbers."""
-            return function.derive_function(Compiled, output=blocked_sum, problem=blocks, size=size, template=template)
+            return function.derive_function(output=blocked_sum, problem=blocks, size=size, template=template)
 
         # The normal equations are the Gram matrix of [J, r], which has one column more than the n parameters.
         n = function.n

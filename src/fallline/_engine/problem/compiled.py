@@ -161,33 +161,22 @@ class Compiled(Function):
         for name in ("_value_differences", "_gradient_differences"):
             vars(self).pop(name, None)
 
-    def derive_function(
-        self,
-        function_class: type[Compiled],
-        output: OutputFunction,
-        problem: PyTree,
-        size: int | None = None,
-        template: PyTree = None,
-    ) -> Compiled:
+    def derive_function(self, output: OutputFunction, problem: PyTree, size: int, template: PyTree = None) -> Compiled:
         """Compile the new function x ↦ output(problem, x), with the same variables and bounds as this function.
 
-        **Arguments:**
-        - `function_class`: the class of the result.
-        - `output`: a JAX function that returns a vector.
-        - `problem`: the first argument of `output`, a pytree that holds the data.
-        - `size`: the length of the returned vector. If it is None, the vector is described like that of this function:
-          the length, the padding, `is_scalar` and `magnitude` are copied.
-        - `template`: a point with the pytree structure of x. By default x is a flat vector.
+        `output` is a JAX function that returns a vector of this `size`, and `problem` is a pytree that holds the data.
+        `template` is a point with the pytree structure of x. By default x is a flat vector.
         """
         if template is None:
             template = np.zeros(self.n, self.dtype)
-        if size is not None:
-            return function_class(output, problem, template, size, *self._bounds)
+        return Compiled(output, problem, template, size, *self._bounds)
 
+    def derive_substitute(self, function_class: type[Compiled], output: OutputFunction, problem: PyTree) -> Compiled:
+        """Compile a function of a flat x that also has this one's length, padding, `is_scalar` and `magnitude`."""
         return function_class(
             output,
             problem,
-            template,
+            np.zeros(self.n, self.dtype),
             self.padded_size,
             *self._bounds,
             num_outputs=self.num_outputs,
@@ -238,13 +227,9 @@ class Compiled(Function):
         return self.signature.static.join(self.data)
 
     @property
-    def has_all_modes(self) -> bool:
+    def has_exact_products(self) -> bool:
         """Whether JAX has given exact second derivatives so far, forward over reverse."""
         return not (self._missing_modes or self._has_differenced_jacobian or self._has_differenced_curvature)
-
-    @property
-    def has_exact_products(self) -> bool:
-        return self.has_all_modes
 
     @property
     def suits_forward_products(self) -> bool:

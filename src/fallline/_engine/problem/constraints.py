@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -23,31 +23,13 @@ from .differences import Numerical
 from .faithfulness import trace_matches_plain_calls
 from .functions import MAX_DENSE_VARIABLES, Function, Linear
 from .matrices import Matrix, dense
-from .problem import Constraints, HostProblem
+from .problem import Constraints, HostProblem, Variables
 from .torch_constraints import TorchConstraint
 
-__all__ = ["Variables", "as_matrix", "host_constraints"]
+__all__ = ["as_matrix", "host_constraints"]
 
 _ACCEPTS_START = "a function that accepts x0"
 _Shapes = list[jax.ShapeDtypeStruct]
-
-
-class Variables(NamedTuple):
-    """The initial point as a pytree of arrays, a function that gives such a tree the user's form, and flat bounds.
-
-    `in_torch` is the objective, if that computes in PyTorch.
-    """
-
-    template: PyTree
-    rebuild: Callable[[PyTree], PyTree]
-    lower: np.ndarray
-    upper: np.ndarray
-    in_torch: TorchProblem | None = None
-
-    @property
-    def flat_start(self) -> np.ndarray:
-        """The initial point as a vector."""
-        return Flattener(self.template).flatten(self.template).astype(np.float64)
 
 
 def host_constraints(
@@ -175,8 +157,7 @@ def _compile_constraint(
         compiled,
         evaluate_traced=compiled.probe,
         evaluate_plain=call_plainly,
-        start=initial_point,
-        bounds=(variables.lower, variables.upper),
+        variables=variables,
         user_function=constraint.function,
         traced=traced_constraint,
         retrace=make_trace,

@@ -40,7 +40,7 @@ from .fill import MIN_ROWS_FOR_FILL_TEST
 from .functions import Function
 from .objectives import Loss, Scalar, Squares
 from .passes import read_in_passes
-from .problem import HostProblem, Statistics
+from .problem import HostProblem, Statistics, Variables
 from .route import HessianCost
 from .row_sums import split_into_blocks
 
@@ -58,37 +58,23 @@ _PADDED_LENGTHS = (
 _MAX_QUICK_DETECTION_WORK = 2e9  # array entries, which take about as long as loading the detector
 _MAX_SMALL_FIT_PARAMETERS = 100  # A larger fit is rarely read one parameter at a time.
 _DATA_FIELDS = ("inputs", "targets", "sigma", "sigma_x")  # the fields of `Residuals` with an entry for each point
-_Rebuild = Callable[[PyTree], PyTree]
-"""Gives a pytree of arrays the form of the user's point."""
-
 _AuxFunction = Callable[[np.ndarray], PyTree]
 """Returns the auxiliary output of the user's function at a flat point."""
 
 
-def host_problem(
-    problem: Problem,
-    x: PyTree,
-    rebuild: _Rebuild,
-    lower: np.ndarray,
-    upper: np.ndarray,
-    *,
-    judge: CostJudge | None = None,
-) -> HostProblem:
+def host_problem(problem: Problem, variables: Variables, *, judge: CostJudge | None = None) -> HostProblem:
     """Convert a problem without constraints to a `HostProblem`, whose functions take one flat NumPy vector.
 
-    **Arguments:**
-    - `x`: the initial point, as a pytree of arrays.
-    - `rebuild`: gives such a pytree the user's form.
-    - `lower`, `upper`: the bounds, as flat vectors.
-    - `judge`: decides whether the run descends before it computes a Hessian. Without it, each step has one.
+    The `judge` decides whether the run descends before it computes a Hessian. Without it, each step has one.
 
     **Raises:** `InputError` if the function works neither with JAX's tracers nor with NumPy's arrays.
     """
+    x, rebuild, lower, upper, _ = variables
     judge = judge or CostJudge(len(lower), descends_first=False)
 
     # `jax_problem` is the form that JAX-based methods use. It is None if the function gets finite differences.
     if isinstance(problem, Stream | RowMeanProblem):
-        function, cost = read_in_passes(problem, x, rebuild, lower, upper)
+        function, cost = read_in_passes(problem, variables)
         cost = cost if judge.allows_descent else None
         jax_problem = problem if isinstance(problem, Oracles) else None
         objective = Scalar(function)
@@ -101,7 +87,7 @@ def host_problem(
         if isinstance(problem, TorchProblem) and judge.allows_descent:
             cost = judge(problem.estimate_work(), is_batched=False)
     else:
-        jax_problem, objective, compute_aux, cost = _compile_or_difference(problem, x, rebuild, lower, upper, judge)
+        jax_problem, objective, compute_aux, cost = _compile_or_difference(problem, variables, judge)
     prepared = None if jax_problem is None else PreparedProblem(jax_problem, x, rebuild, user_problem=problem)
     statistics = _describe_statistics(problem)
 
@@ -150,25 +136,18 @@ def _objective_from_oracles(problem: Oracles, x: PyTree, lower: np.ndarray, uppe
 
 
 def _compile_or_difference(
-    problem: Problem,
-    x: PyTree,
-    rebuild: _Rebuild,
-    lower: np.ndarray,
-    upper: np.ndarray,
-    judge: CostJudge,
+    problem: Problem, variables: Variables, judge: CostJudge
 ) -> tuple[Problem | None, Scalar, _AuxFunction, HessianCost | None]:
     """Compile a problem if JAX can trace it correctly, and otherwise give it finite differences.
-
-    `x` is the initial point as a pytree of arrays, `rebuild` gives it the user's form, and `lower` and `upper` are flat
-    bounds.
 
     Return the traced problem (None with finite differences), the objective, the function that computes the auxiliary
     output at a flat point, and the cost of the Hessian if the run descends first.
     """
+    x = variables.template
 
     def use_differences(problem: Objective | Residuals, argument: str) -> tuple[None, Scalar, _AuxFunction, None]:
         """Return the result with finite differences. An error in the function is reported under `argument`."""
-        objective, aux = _numerical_objective(problem, x, rebuild, lower, upper, argument)
+        objective, aux = _numerical_objective(problem, variables, argument)
         return None, objective, aux, None
 
     # A model of `fit` can forbid tracing by setting `is_traced = False`.
@@ -176,8 +155,8 @@ def _compile_or_difference(
         return use_differences(problem, "model")
 
     try:
-        traced = trace_problem(problem, x, rebuild)
-        objective, cost = _compile_objective(problem, traced, x, rebuild, lower, upper, judge)
+        traced = trace_problem(problem, x, variables.rebuild)
+        objective, cost = _compile_objective(problem, traced, variables, judge)
     except InputError as error:
         # If the function itself has raised an error on JAX's tracers, it may still work on NumPy's arrays.
         has_failed_on_tracers = error.__cause__ is not None
@@ -192,9 +171,7 @@ def _compile_or_difference(
                 return use_differences(problem, error.argument)
         raise
 
-    if isinstance(problem, Objective | Residuals) and not _matches_plain_calls(
-        problem, traced, objective, x, rebuild, (lower, upper)
-    ):
+    if isinstance(problem, Objective | Residuals) and not _matches_plain_calls(problem, traced, objective, variables):
         return use_differences(problem, "problem")
 
     if not getattr(traced, "has_aux", False):
@@ -203,33 +180,25 @@ def _compile_or_difference(
 
 
 def _matches_plain_calls(
-    declared_problem: Objective | Residuals,
-    traced_problem: Problem,
-    objective: Scalar,
-    x: PyTree,
-    rebuild: _Rebuild,
-    bounds: tuple[np.ndarray, np.ndarray],
+    declared_problem: Objective | Residuals, traced_problem: Problem, objective: Scalar, variables: Variables
 ) -> bool:
-    """Return whether the compiled `objective` has the same values near `x` as plain calls of the user's function.
+    """Return whether the compiled `objective` has the same values near the start as the user's plain function.
 
     A fit is compared by its residuals, and any other problem by its value.
 
-    **Arguments:**
-    - `declared_problem`: the problem as the user gave it, and `traced_problem` its trace.
-    - `rebuild`: converts a pytree of arrays to the type of the user's point.
-    - `bounds`: the bounds within which all test points lie.
+    `declared_problem` is the problem as the user gave it, and `traced_problem` is its trace.
     """
+    rebuild = variables.rebuild
     compiled = objective.function
     assert isinstance(compiled, Compiled)
 
     compare = functools.partial(
         trace_matches_plain_calls,
         compiled,
-        start=x,
-        bounds=bounds,
+        variables=variables,
         user_function=declared_problem.model if isinstance(declared_problem, Residuals) else declared_problem.fn,
         traced=traced_problem,
-        retrace=functools.partial(trace_problem, declared_problem, x, rebuild),
+        retrace=functools.partial(trace_problem, declared_problem, variables.template, rebuild),
     )
 
     if isinstance(declared_problem, Residuals) and isinstance(objective, Squares):
@@ -312,25 +281,16 @@ def _flat_residuals(problem: LeastSquares, x: PyTree) -> Array:
 
 
 def _compile_objective(
-    declared_problem: Problem,
-    traced_problem: Problem,
-    x: PyTree,
-    rebuild: _Rebuild,
-    lower: np.ndarray,
-    upper: np.ndarray,
-    judge: CostJudge,
+    declared_problem: Problem, traced_problem: Problem, variables: Variables, judge: CostJudge
 ) -> tuple[Scalar, HessianCost | None]:
     """Compile the traced form of the user's `declared_problem` to an objective for the host solvers.
 
     The result is a `Scalar`, which is a general objective, or its subclass `Squares` for a least-squares problem whose
     Jacobian fits into memory. The cost of its Hessian comes with it if the run descends first.
-
-    **Arguments:**
-    - `x`: the initial point as a pytree of arrays.
-    - `rebuild`: converts such a pytree to the type of the user's point.
     """
+    x, rebuild, lower, upper, _ = variables
     is_smooth = not traced_problem.kinks(x)
-    start = Flattener(x).flatten(x).astype(np.float64)
+    start = variables.flat_start
 
     @functools.cache
     def compile_value() -> Compiled:
@@ -341,7 +301,7 @@ def _compile_objective(
     # A fit is a sum of squares by declaration. Another objective is searched for that structure too.
     is_fit = isinstance(declared_problem, Residuals)
     if is_fit and isinstance(traced_problem, Residuals):
-        squares = _compile_fit(declared_problem, traced_problem, x, rebuild, lower, upper)
+        squares = _compile_fit(declared_problem, traced_problem, variables)
     else:
         squares = _compile_unweighted_squares(traced_problem, x, lower, upper, compile_value)
 
@@ -387,14 +347,7 @@ def _suits_gauss_newton(squares: Squares | None, start: np.ndarray) -> bool:
     return is_detection_quick and not residuals.work.multiplies_matrices and residuals.has_sparse_curvature(start)
 
 
-def _compile_fit(
-    declared_problem: Residuals,
-    traced_problem: Residuals,
-    x: PyTree,
-    rebuild: _Rebuild,
-    lower: np.ndarray,
-    upper: np.ndarray,
-) -> Squares:
+def _compile_fit(declared_problem: Residuals, traced_problem: Residuals, variables: Variables) -> Squares:
     """Compile the residuals of a fit, and return the least-squares objective.
 
     `declared_problem` is the fit as the user gave it, and `traced_problem` is the same fit after tracing by JAX.
@@ -402,20 +355,20 @@ def _compile_fit(
     # Pad the data to a standard length, so that fits of similar length share their compiled code.
     num_points = np.size(traced_problem.targets)
     padded_length = next((length for length in _PADDED_LENGTHS if length >= num_points), num_points)
-    padded_problem = _resize_data(declared_problem, traced_problem, x, rebuild, padded_length)
+    padded_problem = _resize_data(declared_problem, traced_problem, variables, padded_length)
     residual_function = Compiled(
         _flat_residuals,
         padded_problem,
-        x,
+        variables.template,
         size=_count_residuals(padded_problem),  # with the padding
-        lower=lower,
-        upper=upper,
+        lower=variables.lower,
+        upper=variables.upper,
         num_outputs=_count_residuals(traced_problem),
         magnitude=traced_problem.magnitude,  # the size of the data, which sets the rounding error of the residuals
     )
 
     # A fit of very many points computes its sums block by block, without storing its Jacobian.
-    blocked_squares = _blocked_objective(declared_problem, traced_problem, residual_function, x, rebuild)
+    blocked_squares = _blocked_objective(declared_problem, traced_problem, residual_function, variables)
     return blocked_squares or _make_squares_objective(traced_problem, residual_function)
 
 
@@ -448,27 +401,26 @@ def _count_residuals(traced_problem: Residuals) -> int:
 
 
 def _blocked_objective(
-    declared_problem: Residuals, traced_problem: Residuals, function: Compiled, x: PyTree, rebuild: _Rebuild
+    declared_problem: Residuals, traced_problem: Residuals, function: Compiled, variables: Variables
 ) -> Squares | None:
     """The objective that sums over blocks of points; None unless the fit is large, plain and provably pointwise."""
     is_large = function.num_outputs >= MIN_POINTS and function.n <= MAX_VARIABLES
     if not is_large or traced_problem.is_robust or traced_problem.sigma_x is not None or function.dtype != np.float64:
         return None
-    if (block := _resize_data(declared_problem, traced_problem, x, rebuild, POINTS_PER_BLOCK)) is traced_problem:
+    if (block := _resize_data(declared_problem, traced_problem, variables, POINTS_PER_BLOCK)) is traced_problem:
         return None
     data = {name: getattr(function.problem_on_device, name) for name in _DATA_FIELDS}
-    return BlockedSquares(function, function.magnitude, Blocks(block, data), x)
+    return BlockedSquares(function, function.magnitude, Blocks(block, data), variables.template)
 
 
 def _resize_data(
-    declared_problem: Residuals, traced_problem: Residuals, x: PyTree, rebuild: _Rebuild, length: int
+    declared_problem: Residuals, traced_problem: Residuals, variables: Variables, length: int
 ) -> Residuals:
     """Return the traced fit with its data cut to `length` points, or padded by repeating the last point.
 
     Resizing is safe only if the model provably treats each point separately. Otherwise `traced_problem` is returned.
 
-    `declared_problem` is the fit as the user gave it. It is traced again at the parameters `x`. `rebuild` converts `x`
-    to the form that the user's model expects.
+    `declared_problem` is the fit as the user gave it. It is traced again at the initial point of the `variables`.
     """
     num_points = np.size(traced_problem.targets)
     has_one_residual_each = np.ndim(traced_problem.targets) == 1 and num_points == _count_residuals(traced_problem)
@@ -500,7 +452,8 @@ def _resize_data(
     resized_data = resize_fields()
     # `replaced` copies the fit with the new data, and `of_arrays` traces the copy.
     try:
-        retraced_problem: Any = declared_problem.replaced(**resized_data, is_integer_input=()).of_arrays(x, rebuild)
+        resized_problem = declared_problem.replaced(**resized_data, is_integer_input=())
+        retraced_problem: Any = resized_problem.of_arrays(variables.template, variables.rebuild)
     except InputError:
         return traced_problem
     has_same_constants = trees.shapes_and_dtypes(retraced_problem.consts) == trees.shapes_and_dtypes(
@@ -522,25 +475,17 @@ def _resized_program_cache(program: Any, length: int) -> list[Any]:
 
 
 def _numerical_objective(
-    problem: Objective | Residuals,
-    x: PyTree,
-    rebuild: _Rebuild,
-    lower: np.ndarray,
-    upper: np.ndarray,
-    argument_name: str,
+    problem: Objective | Residuals, variables: Variables, argument_name: str
 ) -> tuple[Scalar, _AuxFunction]:
     """Wrap a function that JAX cannot trace as an objective of flat NumPy vectors, with finite differences.
 
-    **Arguments:**
-    - `x`: the initial point as a pytree of arrays.
-    - `rebuild`: converts such a pytree to the form of the user's point.
-    - `lower`, `upper`: the bounds within which the differences must stay.
-    - `argument_name`: the argument that the `InputError` names if the function fails at `x`.
+    `argument_name` is the argument that the `InputError` names if the function fails at the initial point.
 
     Return the objective, and the function that computes the auxiliary output.
     """
+    x, rebuild, lower, upper, _ = variables
     flattener = Flattener(x)
-    start = flattener.flatten(x).astype(np.float64)
+    start = variables.flat_start
     errors = []
 
     def to_point(flat_x: np.ndarray) -> PyTree:

@@ -17,6 +17,7 @@ from ...core.tracing._widening import is_widening
 from ...core.tracing.fingerprint import fingerprint
 from ...core.tracing.program import StaticPart
 from .compiled import Compiled
+from .problem import Variables
 from .swallowed_errors import swallows_tracing_error
 
 __all__ = ["trace_matches_plain_calls"]
@@ -29,19 +30,18 @@ def trace_matches_plain_calls(
     function: Compiled,
     evaluate_traced: Callable[[np.ndarray], np.ndarray],
     evaluate_plain: Callable[[PyTree], PyTree],
-    start: PyTree,
-    bounds: tuple[np.ndarray, np.ndarray],
+    variables: Variables,
     user_function: object,
     traced: PyTree,
     retrace: Callable[[], PyTree],
 ) -> bool:
-    """Return whether a compiled function gives the same values near `start` as plain calls of the user's function.
+    """Return whether a compiled function gives the same values near the start as plain calls of the user's function.
 
     **Arguments:**
     - `function`: the compiled version of `user_function`, which is the user's own Python function.
     - `evaluate_traced`: evaluates `function` at a flat point.
     - `evaluate_plain`: evaluates `user_function` at a pytree.
-    - `bounds`: the bounds of the test points.
+    - `variables`: the start, and the bounds of the test points.
     - `traced`: the trace of `user_function`. `retrace` makes another.
     """
     if is_widening():  # The function has been compared in its own precision.
@@ -49,22 +49,22 @@ def trace_matches_plain_calls(
 
     def agrees_near(point: PyTree) -> bool:
         with np.errstate(all="ignore"):
-            return not find_trace_mismatch(evaluate_plain, evaluate_traced, point, *bounds)
+            return not find_trace_mismatch(evaluate_plain, evaluate_traced, point, variables.lower, variables.upper)
 
     def agrees_near_flat_point(flat_x: np.ndarray) -> bool:
-        return agrees_near(Flattener(start).unflatten(flat_x, keeps_dtypes=True))
+        return agrees_near(Flattener(variables.template).unflatten(flat_x, keeps_dtypes=True))
 
     # A function with a `try` may catch an error that occurs only during tracing. The compiled function then computes
     # the `except` branch instead. So trace it again, and watch for a caught error.
     if callable(user_function) and may_differ_from_trace(user_function):
         # Store the comparison, so that the certificate can repeat it at the solution.
         function.matches_plain_calls_near = agrees_near_flat_point
-        return agrees_near(start) and not swallows_tracing_error(retrace)
+        return agrees_near(variables.template) and not swallows_tracing_error(retrace)
 
     # A plain call compiles each operation, which can take as long as the run. Nothing in this code is suspect, so it is
     # needed only if a second trace is.
     key = _identify_trace(function, user_function)
-    is_verified = key in _verified_functions or _is_trace_repeatable(traced, retrace) or agrees_near(start)
+    is_verified = key in _verified_functions or _is_trace_repeatable(traced, retrace) or agrees_near(variables.template)
     if is_verified:
         _remember_as_verified(key)
     return is_verified

@@ -39,13 +39,13 @@ _PASSES_PER_PRODUCT = 2
 
 
 class Scalar:
-    """An objective f, a `Function` with one value."""
+    """An objective f, a `Function` with one value. It may share the counter `calls` with another objective."""
 
     as_squares: Squares | None = None  # of a fit whose Jacobian is too costly for each step, for its standard errors
 
-    def __init__(self, function: Function):
+    def __init__(self, function: Function, calls: Counter[str] | None = None):
         self.function = function
-        self.calls = Counter[str]()
+        self.calls = Counter[str]() if calls is None else calls
 
     def value(self, x: np.ndarray) -> float:
         """f(x)."""

@@ -30,6 +30,7 @@ from ...core.tracing._derivative_work import DerivativeWork
 from ...core.tracing._widening import call_as_user, is_widening
 from .compiled import Compiled
 from .differences import Numerical
+from .problem import Variables
 from .route import HessianCost
 
 __all__ = ["PassFunction", "read_in_passes"]
@@ -112,18 +113,9 @@ class PassFunction(Numerical):
         return PassFunction(self._rows.on_blocks(indices), self.lower, self.upper, self._dtype)
 
 
-def read_in_passes(
-    problem: Stream | RowMeanProblem,
-    x: PyTree,
-    rebuild: Callable[[PyTree], PyTree],
-    lower: np.ndarray,
-    upper: np.ndarray,
-) -> tuple[PassFunction, HessianCost]:
-    """Return an objective that makes one pass over the problem's data for each value, and the cost of its Hessian.
-
-    `x` is the initial point, `rebuild` converts it to the form that the user's loss takes, and `lower` and `upper` are
-    the bounds of the flattened variables.
-    """
+def read_in_passes(problem: Stream | RowMeanProblem, variables: Variables) -> tuple[PassFunction, HessianCost]:
+    """Return an objective that makes one pass over the problem's data for each value, and the cost of its Hessian."""
+    x, lower, upper = variables.template, variables.lower, variables.upper
     n = len(lower)
     dtype = np.dtype(trees.real_dtype(x))
     if isinstance(problem, RowMeanProblem):
@@ -131,7 +123,7 @@ def read_in_passes(
         function = PassFunction.of_torch(problem, x, lower, upper)
         return function, HessianCost(problem.estimate_work(), n, is_batched=False)
 
-    rows = _StreamRows(problem, x, rebuild, lower, upper)
+    rows = _StreamRows(problem, x, variables.rebuild, lower, upper)
     function = PassFunction(rows, lower, upper, dtype)
 
     # A first pass traces, checks and counts the batches.
@@ -139,7 +131,7 @@ def read_in_passes(
         pass
 
     # A second pass detects a stream that changes, even if no step follows. The solver needs its gradient anyway.
-    function.jacobian(Flattener(x).flatten(x).astype(np.float64))
+    function.jacobian(variables.flat_start)
     function.is_smooth = rows.is_smooth
     return function, HessianCost(rows.work, n)
 
@@ -185,7 +177,6 @@ class _StreamRows:
 
         self.passes = StreamPasses(stream, make_batch_converter(stream, x, rebuild), probe)
         self.is_smooth = True
-        self._label = stream.label
         self._loss = stream.loss
         self._mean_loss = _average_losses(stream.loss)
         self._template = x

@@ -8,12 +8,14 @@ import math
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
+from ...core.models.torch_problem import TorchProblem
 from ...core.objectives.host_functions import Flattener
 from ...core.objectives.prepared import PreparedProblem
 from ...core.results.calls import Calls
@@ -24,7 +26,7 @@ from .matrices import Matrix
 from .objectives import Scalar
 from .route import Route
 
-__all__ = ["Constraints", "HostProblem", "Statistics", "counted_sizes_of", "relative_violations_of"]
+__all__ = ["Constraints", "HostProblem", "Statistics", "Variables", "counted_sizes_of", "relative_violations_of"]
 
 _MAX_COUNTED_SIZE = 1e3  # a variable of a larger size may only have a far origin, and loosens no constraint
 _FAR_SIZE_IN_EPSILONS = 1e8  # so that a tolerance of 1e-6 allows such a variable 100 rounding errors
@@ -93,6 +95,24 @@ class Statistics:
 
     is_likelihood: bool = False
     is_absolute: bool = False
+
+
+class Variables(NamedTuple):
+    """The initial point as a pytree of arrays, a function that gives such a tree the user's form, and flat bounds.
+
+    `in_torch` is the objective, if that computes in PyTorch.
+    """
+
+    template: PyTree
+    rebuild: Callable[[PyTree], PyTree]
+    lower: np.ndarray
+    upper: np.ndarray
+    in_torch: TorchProblem | None = None
+
+    @property
+    def flat_start(self) -> np.ndarray:
+        """The initial point as a vector."""
+        return Flattener(self.template).flatten(self.template).astype(np.float64)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -211,7 +211,7 @@ def _make_block(problem: Problem, rows: _Rows, indices: np.ndarray, size: int, d
 
 def _compile_block(whole: Compiled, block: _Block, x: PyTree) -> Compiled:
     """Return the weighted loss of a `block`, as a function of the same variables as `whole`."""
-    function = whole.derive_function(Compiled, _weighted_loss, block, size=1, template=x)
+    function = whole.derive_function(_weighted_loss, block, size=1, template=x)
     function.is_scalar = True
     return function
 

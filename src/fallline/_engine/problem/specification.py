@@ -27,11 +27,11 @@ from ...core.tracing._masked_derivatives import masking_derivatives
 from ...core.tracing.pointwise import needs_32_bits
 from ..plan import CostJudge
 from .bounds import check_within_bounds, clip_to_bounds, fix_variables_at_start, flat_bounds
-from .constraints import Variables, host_constraints
+from .constraints import host_constraints
 from .conversion import host_problem
 from .differences import Numerical
 from .functions import Stacked
-from .problem import Constraints, HostProblem, Statistics
+from .problem import Constraints, HostProblem, Statistics, Variables
 
 __all__ = ["ProblemSpec", "find_processes", "full_precision", "open_host_problem"]
 
@@ -119,7 +119,7 @@ class ProblemSpec:
         variables = Variables(x, rebuild, *bounds, find_torch_problem(objective))
         flat_constraints = host_constraints(variables, constraints, self.args)
         judge = CostJudge(len(variables.lower), flat_constraints, self.descends_first)
-        unconstrained_problem = host_problem(objective, x, rebuild, *bounds, judge=judge)
+        unconstrained_problem = host_problem(objective, variables, judge=judge)
         if self.statistics is not None:
             unconstrained_problem = dataclasses.replace(unconstrained_problem, statistics=self.statistics)
         if flat_constraints is None:

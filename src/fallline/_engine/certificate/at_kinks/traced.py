@@ -123,9 +123,8 @@ def _compile_objective(
     traced: Problem, template: PyTree, counted_in: HostProblem, lower: np.ndarray, upper: np.ndarray
 ) -> Scalar:
     """Return a traced objective for the host. Its calls are `counted_in` another problem."""
-    objective = Scalar(Compiled(_value_as_vector, traced, template, size=1, lower=lower, upper=upper, is_scalar=True))
-    objective.calls = counted_in.objective.calls
-    return objective
+    function = Compiled(_value_as_vector, traced, template, size=1, lower=lower, upper=upper, is_scalar=True)
+    return Scalar(function, counted_in.objective.calls)
 
 
 def _value_as_vector(problem: Problem, x: PyTree) -> Array:

@@ -10,18 +10,14 @@ import numpy as np
 
 from ...problem.active_set import ActiveSetModel
 from ..measurements import Measurements
-from ..rule import classify_face, default_tolerance
+from ..rule import classify_face
 from .evidence import FactorizationEvidence, measure_feasibility
 
 __all__ = ["measure_by_factorization", "note_dependent_constraints"]
 
 
-def measure_by_factorization(
-    model: ActiveSetModel, tolerance: float | None = None, curvature_tolerance: float = 1e-4
-) -> Measurements:
+def measure_by_factorization(model: ActiveSetModel, tolerance: float, curvature_tolerance: float) -> Measurements:
     """Measure the point of a quadratic model on the face of its active limits, with the tolerances of `certify`."""
-    if tolerance is None:
-        tolerance = default_tolerance(model.problem.machine_epsilon)
     with np.errstate(all="ignore"):
         evidence = FactorizationEvidence(model, tolerance, curvature_tolerance)
         finding = classify_face(evidence)

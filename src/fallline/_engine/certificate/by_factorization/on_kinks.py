@@ -66,7 +66,7 @@ def measure_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: CertificateL
         num_constraints = 0 if constraints is None else len(constraints.lower_limits)
         num_kink_equations = num_constraints - len(solution.multipliers)
         model = ActiveSetModel(restricted_problem, x, np.pad(solution.multipliers, (0, num_kink_equations)))
-        measurements = measure_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
+        measurements = measure_by_factorization(model, tolerance, limits.curvature_tolerance)
         budget = Budget(restricted_problem, x, limits, time.perf_counter())
         measurements.on_face = check_kkt_conditions(budget, measurements, model)
         if not _holds_for_problem(measurements, relaxation, model, solution, tolerance):
@@ -169,8 +169,7 @@ def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, face: Face) -
         is_free = lower < upper
         if np.count_nonzero(is_free) > _MAX_COLUMNS:
             return None
-        objective = Scalar(_FreeBlockCurvature(objective.function, is_free))
-        objective.calls = smooth_problem.objective.calls  # Both objectives share one counter.
+        objective = Scalar(_FreeBlockCurvature(objective.function, is_free), objective.calls)
         smooth_problem = smooth_problem.with_objective(objective)
 
     constraints = smooth_problem.constraints

@@ -44,20 +44,14 @@ def is_large_module(problem: TorchProblem) -> bool:
 
 
 def certify_module(
-    problem: TorchProblem,
-    point: PyTree,
-    x: PyTree,
-    limits: CertificateLimits,
-    random: np.random.Generator,
-    start_time: float,
+    problem: TorchProblem, point: PyTree, limits: CertificateLimits, random: np.random.Generator, start_time: float
 ) -> Certificate:
     """Certify the parameters of a large PyTorch module, by Lanczos' method with few vectors in memory.
 
-    An interrupt or the time limit makes the verdict inconclusive.
+    An interrupt or the time limit makes the verdict inconclusive. The caller sets the certificate's `x`.
 
     **Arguments:**
     - `point`: the parameters to test, by name.
-    - `x`: the object to store as the certificate's `x`. It plays no part in the tests.
     - `start_time`: the reading of `time.perf_counter` from which the time limit counts.
     """
     with limits.watching(start_time) as report_progress:
@@ -68,7 +62,7 @@ def certify_module(
             finding = Finding(Shape.UNKNOWN, str(stop))
     evidence.measurements.on_face = finding
     evidence.measurements.seconds = time.perf_counter() - start_time
-    certificate = issue_certificate(x, evidence.measurements, finding)
+    certificate = issue_certificate(None, evidence.measurements, finding)
     if evidence.descent is None:
         return certificate
     direction, step, decrease = evidence.descent

@@ -14,6 +14,7 @@ from ...problem.compiled import Compiled
 from ...problem.differences import Numerical
 from ...problem.functions import MAX_DENSE_VARIABLES
 from ...problem.problem import HostProblem
+from ..budget import Budget
 from ..measurements import Finding, LowerPoint, Measurements, Shape
 from .corner_faces import find_shortening_ratios, search_faces
 from .differentiability import PROBE_DISTANCES, has_other_slope_along, is_differentiable_along
@@ -38,18 +39,18 @@ _UNTESTED_FACES_NOTE = (
 
 @np.errstate(all="ignore")
 def check_by_values(
-    problem: HostProblem,
-    x: np.ndarray,
+    budget: Budget,
     measurements: Measurements,
     finding: Finding,
     model: ActiveSetModel | None,
     *,
     has_tested_kinks: bool,
 ) -> Finding:
-    """Check a `finding` from derivatives against function values around `x`. Return it, or a corrected finding.
+    """Check a `finding` from derivatives against function values around `budget.x`. Return it, or a corrected one.
 
-    `model` is the quadratic model at `x`, if any. `has_tested_kinks` says that an exact test covers the kinks.
+    `model` is the quadratic model there, if any. `has_tested_kinks` says that an exact test covers the kinks.
     """
+    problem, x = budget.problem, budget.x
     if not finding.may_be_minimum:
         # At a jump or on a plateau, finite differences show a slope or a curvature that does not exist.
         may_be_artifact = finding.shape in (Shape.SLOPED, Shape.UNKNOWN)
@@ -66,7 +67,7 @@ def check_by_values(
     if np.all(problem.lower == problem.upper):
         return finding
     are_kinks_covered = has_tested_kinks or _holds_at_kinks(problem, finding)
-    return _search_around(problem, x, measurements, finding, model, are_kinks_covered)
+    return _search_around(budget, measurements, finding, model, are_kinks_covered)
 
 
 def _is_gradient_contradicted(
@@ -102,14 +103,10 @@ def _holds_at_kinks(problem: HostProblem, finding: Finding) -> bool:
 
 
 def _search_around(
-    problem: HostProblem,
-    x: np.ndarray,
-    measurements: Measurements,
-    finding: Finding,
-    model: ActiveSetModel | None,
-    has_tested_kinks: bool,
+    budget: Budget, measurements: Measurements, finding: Finding, model: ActiveSetModel | None, has_tested_kinks: bool
 ) -> Finding:
     """Look for a lower point: on a few rays if the derivatives can be trusted, and else in all feasible directions."""
+    problem, x = budget.problem, budget.x
     if model is None:
         neighborhood = Neighborhood(problem, x, problem.objective.value(x), measurements, jacobian=None)
     else:
