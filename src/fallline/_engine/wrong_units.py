@@ -160,7 +160,8 @@ def find_level_scalings(run: Ends, first_gradient: Array, first_value: Array) ->
     net_rates = xp.triu(rates + rates[:, None]) + xp.tril(rates - rates[:, None])
     do_rates_cancel = xp.abs(net_rates) < _MAX_NET_RATE * xp.abs(rates)
     has_no_effect = xp.abs(rates) <= MIN_TERM_GAIN * abs(first_value)
-    return (do_rates_cancel | xp.diag(has_no_effect)) & (is_flat | is_flat[:, None])
+    is_undetermined = xp.triu(is_flat | is_flat[:, None]) | (is_flat & is_flat[:, None])  # both factors of a product
+    return (do_rates_cancel | xp.diag(has_no_effect)) & is_undetermined
 
 
 def max_decades(x: Array) -> int:
