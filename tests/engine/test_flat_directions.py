@@ -530,6 +530,26 @@ def test_a_rate_with_a_weak_effect_is_not_tried_at_sizes_that_would_stall_an_int
     assert max(rates) <= 1e5
 
 
+@pytest.mark.parametrize(
+    ("rate", "start"),
+    [
+        (lambda p: p[1] - p[2], [1, 1, 0.5]),
+        (lambda p: p[1] * np.exp(p[2]), [1, 1, 1.0]),
+        (lambda p: p[1] * p[2] + p[3], [1, 1, 1, 1.0]),
+    ],
+)
+def test_redundant_rates_are_not_tried_at_sizes_that_would_stall_an_integrator(rate, start):
+    y = 3 * np.exp(-0.7 * TIMES) + noise(40)
+    rates = []
+
+    def loss(p):
+        rates.append(abs(float(rate(p))))
+        return np.sum((p[0] * np.exp(-rates[-1] * TIMES) - y) ** 2)
+
+    assert fl.minimize(loss, np.array(start)).success
+    assert max(rates) <= 1e5
+
+
 def cutoff(p, frequencies, xp):
     return p[0] / xp.sqrt(1 + (frequencies / p[1]) ** 2)
 

@@ -32,7 +32,6 @@ from .trust_region.compiled import TrustRegion, TrustRegionState
 __all__ = ["DEFAULT_STEPS", "CompiledSolver"]
 
 DEFAULT_STEPS = 10_000  # long valleys take thousands
-_MAX_EXAMINED_VARIABLES = 1000  # of a dense Hessian at the end of a run; its eigenvalues then take a tenth of a second
 
 
 @dataclasses.dataclass(frozen=True)
@@ -105,8 +104,6 @@ class CompiledSolver:
 @jit_adaptive_effort  # Under `vmap` alone, each of these many operations would be compiled separately.
 def _is_refuted(method: TrustRegion, problem: Problem, state: TrustRegionState, start: PyTree) -> Array:
     """Return whether the value still falls from the end of a run, as on x³, or is flat without a reason."""
-    if state.model is None and state.gradient.size <= _MAX_EXAMINED_VARIABLES:
-        state = method.examine(problem, state.x, state.first_value)
     keeps_falling = method.falls_beyond_newton_step(problem, state) | has_falling_variable(problem, state, method.box)
     return keeps_falling | has_unexplained_flatness(problem, problem, state, trees.flatten(start), method.box)
 

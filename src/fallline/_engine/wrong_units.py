@@ -36,6 +36,7 @@ __all__ = [
 
 MAX_SCALINGS = 12  # More such variables are weights of a network.
 _MAX_NET_RATE = 0.01  # of a pair's rates; a position and a width cancel so well if they are a hundred times too large
+_TRIAL_DECADES = 0.1  # It shows whether a scaling is a symmetry, without going where the model may fail.
 _LEVEL_DECADES = 0.5  # A descent finds an effect that is nearer.
 _HINGE_DECADES = 2  # A dead ReLU unit has come back to life with its whole effect by then.
 _SMALL_SHARE = 0.1  # of the far change; a variable in the right units makes more of it at once
@@ -199,7 +200,10 @@ def find_variables_in_wrong_units(problem: HostProblem, run: Run, flatness: Flat
 
 def _follow(moves: FeasibleMoves, run: Ends, scaling: Scaling) -> _DistantEffect | None:
     """Return the effect that a scaling has only after many powers of ten, if it has one."""
-    changes = _measure_changes(moves, functools.partial(scaling.apply, scaling.origin(run)))
+    point_at = functools.partial(scaling.apply, scaling.origin(run))
+    if scaling.first_power < 0 and not _begins_level(moves, point_at):  # At a start of ones, many rates are equal.
+        return None
+    changes = _measure_changes(moves, point_at, _SETTLING_DECADES)
     if not changes.size:
         return None
     probe_values = np.array([_value_at(moves, point) for point in scaling.list_probes(run, len(changes))])
@@ -213,16 +217,28 @@ def _find_valley_exits(moves: FeasibleMoves, run: Ends) -> Iterator[np.ndarray]:
     """Yield the far ends of a level valley along which each variable is a power of the others, as in a/b²."""
     rates = np.where(run.x != 0, run.flat_direction / run.x, 0)
     for powers in np.outer((-1, 1), rates / np.abs(rates).max()):
-        changes = _measure_changes(moves, lambda decades, powers=powers: run.x * 10 ** (decades * powers))
-        onset = int(np.argmax(np.append(0, changes) > MIN_TERM_GAIN * abs(run.value)))
+        point_at = functools.partial(_scale_by_powers, run.x, powers)
+        if not _begins_level(moves, point_at):
+            return
+        changes = _measure_changes(moves, point_at, extra_decades=0)
 
         # An error of the powers changes the value gradually.
-        if onset > _HINGE_DECADES and changes[onset - 1 - _HINGE_DECADES] < _SMALL_SHARE * changes[onset - 1]:
-            yield moves.problem.clip_to_bounds(run.x * 10 ** (onset * powers))
+        has_exit = len(changes) > _HINGE_DECADES and changes[-1] > MIN_TERM_GAIN * abs(run.value)
+        if has_exit and changes[-1 - _HINGE_DECADES] < _SMALL_SHARE * changes[-1]:
+            yield moves.problem.clip_to_bounds(point_at(len(changes)))
 
 
-def _measure_changes(moves: FeasibleMoves, point_at: Callable[[int], np.ndarray]) -> np.ndarray:
-    """Return the value's change after each power of ten, until a little beyond the first effect, or none on a failure.
+def _scale_by_powers(x: np.ndarray, powers: np.ndarray, decades: float) -> np.ndarray:
+    return x * 10 ** (decades * powers)
+
+
+def _begins_level(moves: FeasibleMoves, point_at: Callable[[float], np.ndarray]) -> bool:
+    origin_value, near_value = (_value_at(moves, point_at(decades)) for decades in (0, _TRIAL_DECADES))
+    return abs(near_value - origin_value) <= _MIN_FAR_CHANGE * abs(origin_value)
+
+
+def _measure_changes(moves: FeasibleMoves, point_at: Callable[[int], np.ndarray], extra_decades: int) -> np.ndarray:
+    """Return the value's change after each power of ten, up to `extra_decades` beyond an effect; none on a failure.
 
     A jump to the farthest point could hang: the steps of a differential equation's solver grow with its rates.
     """
@@ -235,7 +251,7 @@ def _measure_changes(moves: FeasibleMoves, point_at: Callable[[int], np.ndarray]
         changes.append(abs(_value_at(moves, point_at(decades)) - origin_value))
         if not np.isfinite(changes[-1]) or time.process_time() - start_time > max_seconds:
             return np.zeros(0)
-        if decades > _SETTLING_DECADES and changes[-1 - _SETTLING_DECADES] > MIN_TERM_GAIN * abs(origin_value):
+        if decades > extra_decades and changes[-1 - extra_decades] > MIN_TERM_GAIN * abs(origin_value):
             break
     return np.array(changes)
 

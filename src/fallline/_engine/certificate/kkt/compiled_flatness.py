@@ -15,6 +15,7 @@ from ....core.objectives.problem import Problem
 from ....core.tracing.pieces import Pieces
 from ....core.tracing.smoothness import find_nonsmooth_operations
 from ...flat_directions import COPY_FRACTION, MIN_GROWTH
+from ...problem.functions import MAX_DENSE_VARIABLES
 from ...trust_region.compiled import TracedOracle, TrustRegionState
 from ...trust_region.spectral import Model
 from ...trust_region.step import VALUE_ROUNDINGS, Box
@@ -46,8 +47,11 @@ def has_unexplained_flatness(
     """
     model = state.model
     if model is None:  # The variables are too many for a dense Hessian.
-        return jnp.bool_(False)
-    end = _EndOfRun(problem, objective, state, model, start, box)
+        x = trees.flatten(state.x)
+        signs = jax.random.rademacher(jax.random.key(0), x.shape, x.dtype)
+        row_norms = jnp.abs(TracedOracle(problem, state.x).products(x)(signs))  # A dormant variable has a row of zeros.
+        return _EndOfRun(problem, objective, state, row_norms, start, box).has_dormant_variables()
+    end = _EndWithModel(problem, objective, state, model, start, box)
 
     # Along a symmetry, such as that of collinear columns, the terms stay about as large as the data that they fit.
     has_grown = jnp.abs(end.x) > MIN_GROWTH * end.start_sizes
@@ -60,38 +64,24 @@ def has_unexplained_flatness(
 
 
 class _EndOfRun:
-    """The flat point `x` at which a run from `start` has ended, with the tests of its flat directions."""
+    """The flat point `x` at which a run from `start` has ended, with about the magnitudes of the Hessian's diagonal."""
 
     def __init__(
-        self, problem: Problem, objective: Problem, state: TrustRegionState, model: Model, start: Array, box: Box
+        self, problem: Problem, objective: Problem, state: TrustRegionState, curvatures: Array, start: Array, box: Box
     ):
         self.oracle = TracedOracle(problem, state.x)
         self.objective = objective
         self.state = state
-        self.model = model
         self.start = start
         self.box = box
         self.x = trees.flatten(state.x)
         self.start_sizes = jnp.maximum(jnp.abs(start), 1)
-        self.curvatures = model.scale**2 * jnp.abs(model.eigenvectors**2 @ model.eigenvalues)
+        self.curvatures = curvatures
         self.tolerance = default_tolerance(self.oracle.machine_epsilon)
         terms = self.curvatures @ self.x**2  # Beside a start of ones, any fit of tiny data would look exact.
         self.is_exact_fit = jnp.abs(state.value) <= self.tolerance**2 * jnp.minimum(jnp.abs(state.first_value), terms)
         self.has_hinges = bool(find_nonsmooth_operations(objective.value, state.x))
         self.first_gradient = trees.flatten(objective.gradient(self.oracle.unflatten(start)))
-
-    def _share_piece(self, first: Array, second: Array) -> Array:
-        """Return whether two flat points are known to lie on the same side of each kink."""
-        if not self.has_hinges:
-            return jnp.bool_(True)
-
-        def find_sides(point: Array) -> Array:
-            pieces = Pieces()
-            gaps = pieces.gaps(self.objective, self.oracle.unflatten(point))
-            return jnp.sign(jnp.concatenate(gaps)) if gaps and not pieces.unlocated_kinks else jnp.array([jnp.nan])
-
-        first_sides, second_sides = jax.lax.map(find_sides, jnp.stack([first, second]))
-        return jnp.all(first_sides == second_sides)
 
     def _value_within_bounds(self, flat_point: Array) -> Array:
         point = jnp.clip(flat_point, self.box.lower, self.box.upper)
@@ -103,7 +93,7 @@ class _EndOfRun:
         negligible = self.tolerance * jnp.minimum(jnp.abs(state.value), jnp.abs(state.first_value))
         is_flat = self.curvatures * self.start_sizes**2 <= negligible
         is_dormant = is_flat & (jnp.abs(self.first_gradient) * self.start_sizes <= negligible) & ~self.is_exact_fit
-        num_probes = is_dormant.any() * 2 * (_NUM_DOUBLINGS + x.size - 1)
+        num_probes = is_dormant.any() * 2 * (_NUM_DOUBLINGS + min(x.size, MAX_DENSE_VARIABLES) - 1)
 
         # Behind a weight that has gone to 0 nothing could have an effect, so the flat variables return to the start.
         origin = x if self.has_hinges else jnp.where(is_flat, self.start, x)
@@ -128,6 +118,30 @@ class _EndOfRun:
         min_change = self.tolerance * jnp.abs(level)
         can_rise = _holds_for_any(lambda index: change_at(index) > min_change, num_probes)
         return _holds_for_any(lambda index: change_at(index) < -min_change, ~can_rise * num_probes)
+
+
+class _EndWithModel(_EndOfRun):
+    """The end of a run with a dense `model`, whose eigenvectors give the flat directions."""
+
+    def __init__(
+        self, problem: Problem, objective: Problem, state: TrustRegionState, model: Model, start: Array, box: Box
+    ):
+        curvatures = model.scale**2 * jnp.abs(model.eigenvectors**2 @ model.eigenvalues)
+        super().__init__(problem, objective, state, curvatures, start, box)
+        self.model = model
+
+    def _share_piece(self, first: Array, second: Array) -> Array:
+        """Return whether two flat points are known to lie on the same side of each kink."""
+        if not self.has_hinges:
+            return jnp.bool_(True)
+
+        def find_sides(point: Array) -> Array:
+            pieces = Pieces()
+            gaps = pieces.gaps(self.objective, self.oracle.unflatten(point))
+            return jnp.sign(jnp.concatenate(gaps)) if gaps and not pieces.unlocated_kinks else jnp.array([jnp.nan])
+
+        first_sides, second_sides = jax.lax.map(find_sides, jnp.stack([first, second]))
+        return jnp.all(first_sides == second_sides)
 
     def has_variables_in_wrong_units(self) -> Array:
         """Return whether variables would have an effect only at another order of magnitude."""
