@@ -12,6 +12,7 @@ BANDS = {
     "co2/slow-network": [(0.5, 0.9), (-0.01, 0.02)],
     "convex-relu-training/few-steps": [(0.9, 1)],
     "deep-conjugate-direction/poisson": [(11, 22), (2.9, 6), (2.5, 5.5), (35, 95), (1.3, 3.6), (2, 5), (2, 12)],
+    "diff2/beats-dp-gd": [(0.2, 0.5), (-0.001, 0), (-0.002, 0.002)],
     "diffgrad/convolutional": [(-0.02, 0.01)],
     "fed-curricula/convolutional": [(-0.05, 0.01)],
     "fed-curricula/order-of-clients": [(0.002, 0.02)],
@@ -40,6 +41,7 @@ BANDS = {
 
 # At this scale the method gains nothing on its control. The band shows only that it still works as well.
 LIKE_CONTROL = {
+    "diff2/beats-dp-gd": [(0.2, 0.5), (-0.001, 0), (-0.002, 0.002)],
     "diffgrad/convolutional",
     "fed-curricula/convolutional",
     "freenet/map",
