@@ -41,7 +41,6 @@ BANDS = {
 
 # At this scale the method gains nothing on its control. The band shows only that it still works as well.
 LIKE_CONTROL = {
-    "diff2/beats-dp-gd": [(0.2, 0.5), (-0.001, 0), (-0.002, 0.002)],
     "diffgrad/convolutional",
     "fed-curricula/convolutional",
     "freenet/map",
