@@ -216,6 +216,9 @@ def _follow(moves: FeasibleMoves, run: Ends, scaling: Scaling) -> _DistantEffect
 def _find_valley_exits(moves: FeasibleMoves, run: Ends) -> Iterator[np.ndarray]:
     """Yield the far ends of a level valley along which each variable is a power of the others, as in a/b²."""
     rates = np.where(run.x != 0, run.flat_direction / run.x, 0)
+    is_leader = np.arange(len(rates)) == np.argmax(np.abs(rates))
+    if _begins_level(moves, functools.partial(_scale_by_powers, run.x, is_leader)):  # So does any variable near 0.
+        return
     for powers in np.outer((-1, 1), rates / np.abs(rates).max()):
         point_at = functools.partial(_scale_by_powers, run.x, powers)
         if not _begins_level(moves, point_at):
