@@ -63,6 +63,10 @@ class Ends(NamedTuple):
         xp = backend_of(self.x).xp
         return _MIN_FLAT_SHARE * xp.max(xp.abs(self.flat_direction) / xp.maximum(xp.abs(self.x), 1))
 
+    @property
+    def is_undetermined(self) -> Array:
+        return abs(self.flat_direction) > self.min_flat_rate * abs(self.x)
+
 
 class Scaling(NamedTuple):
     """The indices of two variables that are scaled, or twice the same index. `sign` is 1 if the `second` grows.
@@ -156,7 +160,7 @@ class _DistantEffect(NamedTuple):
 def find_level_scalings(run: Ends, first_gradient: Array, first_value: Array) -> Array:
     """Return the mask of the index pairs of `Scaling` that have an undetermined variable, and began level."""
     xp = backend_of(run.x).xp
-    is_flat = xp.abs(run.flat_direction) > run.min_flat_rate * xp.abs(run.x)
+    is_flat = run.is_undetermined
     rates = first_gradient * run.start  # with respect to the logarithms
     net_rates = xp.triu(rates + rates[:, None]) + xp.tril(rates - rates[:, None])
     do_rates_cancel = xp.abs(net_rates) < _MAX_NET_RATE * xp.abs(rates)
@@ -190,6 +194,7 @@ def find_variables_in_wrong_units(problem: HostProblem, run: Run, flatness: Flat
         for decades in _DECADES_BEYOND_ONSET
         for scaling, onset, _ in effects[:_MAX_RESCALED_STARTS]
     ] or list(_find_valley_exits(moves, ends))
+    starts += _shrink_amplitudes(moves, ends, run.first_value)
     cause = next((effect.scaling for effect in effects if effect.explains_end), None)
     if cause is None:
         return WrongUnits(starts)
@@ -229,6 +234,15 @@ def _find_valley_exits(moves: FeasibleMoves, run: Ends) -> Iterator[np.ndarray]:
         has_exit = len(changes) > _HINGE_DECADES and changes[-1] > MIN_TERM_GAIN * abs(run.value)
         if has_exit and changes[-1 - _HINGE_DECADES] < _SMALL_SHARE * changes[-1]:
             yield moves.problem.clip_to_bounds(point_at(len(changes)))
+
+
+def _shrink_amplitudes(moves: FeasibleMoves, run: Ends, first_value: float) -> list[np.ndarray]:
+    """Return starts with a smaller amplitude if it was so large that the descent has switched off the shape instead."""
+    if not 0 < _MAX_FAR_CHANGE * run.value < first_value:
+        return []
+    factors = np.where(np.eye(len(run.x)), np.sqrt(run.value / first_value), 1)
+    starts = (moves.problem.clip_to_bounds(start) for start in factors[run.is_undetermined] * run.start)
+    return [start for start in starts if _SMALL_SHARE * _value_at(moves, start) < run.value][:_MAX_RESCALED_STARTS]
 
 
 def _scale_by_powers(x: np.ndarray, powers: np.ndarray, decades: float) -> np.ndarray:
