@@ -49,6 +49,7 @@ from .perturbations import random_direction
 from .plan import Algorithm, choose_plan, descends_by_differences
 from .problem.active_set import ActiveSetModel, variable_sizes_of
 from .problem.differences import Numerical
+from .problem.domain_errors import probing
 from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.problem import HostProblem
 from .restarts import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, Restarts
@@ -276,6 +277,7 @@ class DefaultSolver:
         with loop, loop.interrupting_long_steps():
             yield loop
 
+    @probing()
     def _certify_and_escape(self, run: Run) -> Solved:
         """Certify the final point of a run, and continue from a lower point for as long as it is not a minimum.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -19,7 +20,7 @@ from ...core.objectives._differences import (
 from ...core.running._job import check_interruption
 from ...core.tracing.sparsity_library import import_asdex
 from ..named_arrays import NamedArrays, extract_section, join_sections
-from .domain_errors import is_domain_error, log_failure
+from .domain_errors import fails, is_domain_error, is_probing, log_failure
 from .functions import MAX_DENSE_VARIABLES, Function
 from .matrices import Matrix, dense, is_dense
 from .sparsity import Coloring
@@ -91,7 +92,7 @@ class Numerical(Function):
         self.given_product = product
         self.uses_differences = curvature is None and product is None
 
-        self._has_succeeded_once = False
+        self._last_valid_x: np.ndarray | None = None
         self._output_size = 0
         self.output_epsilon = FLOAT64_EPS
         self.forget_measurements()
@@ -132,29 +133,35 @@ class Numerical(Function):
         """Call the function at `x` without caching, and return its values in float64.
 
         Once a call has succeeded, a domain error such as that of log(−1) gives NaN, so that the solver can step back.
-        Any other exception is raised, as is any exception before the first success.
+        So does any exception that a probe's point alone causes, unlike a timeout or a spent budget. Others are raised.
         """
         check_interruption()  # A Hessian by differences takes many calls.
-        if self._has_succeeded_once and np.isnan(x).any():  # A step has overflowed, and the function may refuse NaN.
+        if (
+            self._last_valid_x is not None and np.isnan(x).any()
+        ):  # A step has overflowed, and the function may refuse NaN.
             return np.full(self._output_size, np.nan)
         try:
-            values = self.function(x.copy())
+            values = self._call(x)
         except Exception as error:
-            if not self._has_succeeded_once:
+            if self._last_valid_x is None:
                 raise
 
             # Unwrap the user's own exception. The log keeps the first one, and repeats the call to see if it fails
             # again.
             cause = error.__cause__ if isinstance(error, InputError) and error.__cause__ else error
-            log_failure(cause, lambda: self.function(x.copy()))
-            if not is_domain_error(cause):
+            call_here, call_at_valid_x = (functools.partial(self._call, point) for point in (x, self._last_valid_x))
+            log_failure(cause, call_here)
+            if not (is_domain_error(cause) or (is_probing.get() and fails(call_here) and not fails(call_at_valid_x))):
                 raise
             return np.full(self._output_size, np.nan)
 
-        self._has_succeeded_once = True
+        self._last_valid_x = x.copy()
         self._output_size = values.size
         self.output_epsilon = _FLOAT32_EPS if values.dtype == np.float32 else FLOAT64_EPS
         return np.array(values, np.float64)  # a copy, since a function may fill the same array at each call
+
+    def _call(self, x: np.ndarray) -> np.ndarray:
+        return self.function(x.copy())  # The function may write to its argument.
 
     def has_matrices(self, x: np.ndarray) -> bool:
         max_variables = (

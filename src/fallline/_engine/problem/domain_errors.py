@@ -1,6 +1,7 @@
 """Exceptions by which a NumPy function says that a point is outside of its domain, as `math.log(-1)` does.
 
-The solver treats such a point as one with the value NaN, and steps back. Any other exception ends the run.
+The solver treats such a point as one with the value NaN, and steps back. Any other exception ends the run, unless
+the solver is only probing around a point at which it has already ended.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from types import FrameType
 
 import numpy as np
 
-__all__ = ["FailureLog", "is_domain_error", "log_failure", "log_failures"]
+__all__ = ["FailureLog", "fails", "is_domain_error", "is_probing", "log_failure", "log_failures", "probing"]
 
 # Code that raises a plain `ValueError` for a matrix that is not finite or not positive semidefinite.
 _CHECKING_FUNCTIONS = ("asarray_chkfinite",)
@@ -74,6 +75,7 @@ class FailureLog:
 
 
 _current_failure_log = contextvars.ContextVar[FailureLog | None]("failure_log", default=None)
+is_probing = contextvars.ContextVar("is_probing", default=False)
 
 
 @contextmanager
@@ -93,8 +95,22 @@ def log_failure(error: BaseException, repeat_call: Callable[[], object]) -> None
     if log is None or log.error is not None:
         return
     log.error = error
+    log.is_repeatable = fails(repeat_call)
+
+
+def fails(call: Callable[[], object]) -> bool:
     try:
-        repeat_call()
+        call()
     except Exception:  # of any kind, since it is the user's
-        return
-    log.is_repeatable = False
+        return True
+    return False
+
+
+@contextmanager
+def probing() -> Generator[None]:
+    """Mark a block that tries points far from the descent, for which the user's function may not be written."""
+    token = is_probing.set(True)
+    try:
+        yield
+    finally:
+        is_probing.reset(token)
