@@ -613,6 +613,88 @@ def test_a_peak_outside_the_data_is_no_success_in_jit_beside_hundreds_of_variabl
     assert solve(jnp.ones(300).at[1:3].set(jnp.array([545.0, 10])))
 
 
+def test_a_rotated_saddle_among_hundreds_of_variables_is_no_success_in_jit(x32):
+    rotation, _ = np.linalg.qr(np.random.default_rng(0).standard_normal((250, 250)))
+
+    @jax.jit
+    def solve(factor):
+        def loss(x):
+            p = rotation @ x
+            return peano(p, factor) + p[2:] @ p[2:]
+
+        return fl.minimize(loss, jnp.zeros(250)).success
+
+    assert not solve(2.0)
+    assert solve(1.0)
+
+
+def test_one_wrong_curve_among_eighty_is_no_success_in_jit(x32):
+    @jax.jit
+    def solve(times, curves, height):
+        def loss(p):
+            return jnp.sum((exponential(p[..., None], times, jnp) - curves) ** 2)
+
+        return fl.minimize(loss, jnp.ones((3, 80)).at[0].set(height), steps=3000).success
+
+    times = np.tile(TIMES, (80, 1))
+    curves = np.tile(exponential([-2, 3, 1], TIMES, np) + noise(40), (80, 1))
+    is_last = np.arange(80)[:, None] == 79
+
+    assert solve(times, curves, -1.0)
+    assert not solve(times, np.where(is_last, 1 + 2 * TIMES + 0.02 * TIMES**2, curves), -1.0)
+    assert not solve(np.where(is_last, 1e-9 * times, times), curves, -1.0)
+
+
+def test_a_deep_linear_network_leaves_zero_in_jit(x32):
+    target = np.random.default_rng(0).standard_normal((8, 8))
+    solve = jax.jit(lambda start: fl.minimize(lambda w: jnp.sum((w[0] @ w[1] @ w[2] @ w[3] - target) ** 2), start))
+    assert solve(jnp.zeros((4, 8, 8))).value < 1e-6
+
+
+@pytest.mark.parametrize("height", [1e-15, 1e-8])
+def test_a_tiny_pulse_does_not_end_as_a_spike_on_the_first_point(height):
+    def pulse(p, t, xp):
+        return p[0] * xp.exp(-t / p[1]) * (1 - xp.exp(-t * p[2]))
+
+    y = height * (pulse([5, 4, 1.5], 0.1 + TIMES, np) + noise(40))
+    solution, squares = fit_by("numpy", pulse, 0.1 + TIMES, y, np.ones(3))
+    assert solution.success
+    assert squares <= height**2 * np.sum(noise(40) ** 2)
+
+
+def test_an_exception_at_a_far_probe_loses_no_result():
+    y = decay([3, 0.7, 0], TIMES, np) + noise(40)
+    refused = []
+
+    def model(p, t, xp):
+        if min(p) <= 0.01:
+            refused.append(p)
+            raise IndexError("The integration has failed.")
+        return p[0] * xp.exp(-t * p[1] / p[2])
+
+    solution, squares = fit_by("numpy", model, TIMES, y, [2.5, 1, 1.5])
+    assert refused
+    assert solution.success
+    assert squares <= np.sum(noise(40) ** 2)
+
+
+@pytest.mark.parametrize("is_lasting", [False, True])
+def test_an_exception_that_no_point_causes_is_raised_from_the_last_probe_too(is_lasting):
+    calls, failing_call = [], np.inf
+
+    def loss(p):
+        calls.append(np.asarray(p))
+        if len(calls) == failing_call or (is_lasting and len(calls) > failing_call):
+            raise TimeoutError("The simulation is gone.")
+        return (calls[-1][0] * calls[-1][1] - 2) ** 2 + 1
+
+    fl.minimize(loss, np.ones(2))
+    failing_call = len(calls) - 10
+    calls.clear()
+    with pytest.raises(Exception, match="simulation is gone"):
+        fl.minimize(loss, np.ones(2))
+
+
 def test_a_width_that_the_fit_determines_is_not_scaled_although_the_first_height_is_zero():
     y = peak([5, 4, 0.8, 0], TIMES, np) + noise(40)
     widths = []

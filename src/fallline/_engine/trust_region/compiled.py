@@ -160,7 +160,9 @@ class TrustRegion(Solver):
         """Search for a lower point if the run has ended without positive curvature. Return the iterate and the cost."""
         model = current.model
         is_needed = current.done & (model is None or model.eigenvalues[0] <= model.eigenvalue_error)
-        num_directions, num_products = (1, 2 * _LANCZOS_STEPS) if model is None else (_FLAT_DIRECTIONS, 0)
+        num_directions, num_products = (
+            (1 + _FLAT_DIRECTIONS, 2 * _LANCZOS_STEPS + 1) if model is None else (_FLAT_DIRECTIONS, 0)
+        )
         num_values = 2 * _ESCAPE_HALVINGS * num_directions
         calls = Calls(gradient=is_needed, value=is_needed * num_values, hvp=is_needed * num_products)
         parts = self, oracle.problem, oracle.template
@@ -210,7 +212,7 @@ class TrustRegion(Solver):
         return x if self.lower is None else jnp.clip(x, self.lower, self.upper)
 
     def _escape_saddle(self, problem: Problem, template: PyTree, current: Iterate) -> Iterate:
-        """Search for a lower point along the most negative curvature, or along a dense model's flat directions.
+        """Search for a lower point along the most negative curvature, or along flat directions.
 
         If the search succeeds, return an iterate from which the run continues. Otherwise return `current` unchanged.
         """
@@ -228,7 +230,10 @@ class TrustRegion(Solver):
             )
 
             # A small random part breaks symmetries, so that later steps can also use other directions of descent.
-            directions = (eigenvector + _ESCAPE_NOISE * is_free * random_unit_vector)[None]
+            curved_direction = eigenvector + _ESCAPE_NOISE * is_free * random_unit_vector
+            is_flat = is_free & (multiply_by_hessian(random_vector) == 0)
+            flat_directions = is_flat * jax.random.normal(jax.random.key(1), (_FLAT_DIRECTIONS, x.size), x.dtype)
+            directions = jnp.concatenate([curved_direction[None], flat_directions / jnp.sqrt(is_flat.sum())])
         else:
             coordinates = np.random.default_rng(0).standard_normal((_FLAT_DIRECTIONS, x.size)).astype(x.dtype)
             directions = jax.vmap(model.to_step)(coordinates * (model.eigenvalues <= model.eigenvalue_error))
@@ -362,8 +367,10 @@ class TracedOracle:
         hessian = self.problem.hessian(self.unflatten(x))
         return lambda v: trees.flatten(hessian(self.unflatten(v)))
 
-    def hessian(self, x: Array) -> Array:
-        return _multiply_rows(self.products(x), jnp.eye(x.size, dtype=x.dtype))
+    def hessian(self, x: Array, indices: Array | slice = slice(None)) -> Array:
+        """Return the Hessian with respect to the variables with these `indices`."""
+        axes = jax.nn.one_hot(jnp.arange(x.size)[indices], x.size, dtype=x.dtype)
+        return _multiply_rows(self.products(x), axes)[:, indices]
 
     def _residuals(self, x: Array) -> Array:
         return self.problem.residuals(self.unflatten(x)).astype(x.dtype)

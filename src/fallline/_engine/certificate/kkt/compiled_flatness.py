@@ -17,7 +17,7 @@ from ....core.tracing.smoothness import find_nonsmooth_operations
 from ...flat_directions import COPY_FRACTION, MIN_GROWTH
 from ...problem.functions import MAX_DENSE_VARIABLES
 from ...trust_region.compiled import TracedOracle, TrustRegionState
-from ...trust_region.spectral import Model
+from ...trust_region.flat_subspace import model_flat_subspace
 from ...trust_region.step import VALUE_ROUNDINGS, Box
 from ...wrong_units import MAX_SCALINGS, Ends, Scaling, find_level_scalings, max_decades
 from ..rule import default_tolerance
@@ -45,18 +45,12 @@ def has_unexplained_flatness(
 
     With constraints, `problem` is the reduced problem of the user's `objective`. Otherwise they are the same.
     """
-    model = state.model
-    if model is None:  # The variables are too many for a dense Hessian.
-        x = trees.flatten(state.x)
-        signs = jax.random.rademacher(jax.random.key(0), x.shape, x.dtype)
-        row_norms = jnp.abs(TracedOracle(problem, state.x).products(x)(signs))  # A dormant variable has a row of zeros.
-        return _EndOfRun(problem, objective, state, row_norms, start, box).has_dormant_variables()
-    end = _EndWithModel(problem, objective, state, model, start, box)
+    end = _EndOfRun(problem, objective, state, start, box)
 
     # Along a symmetry, such as that of collinear columns, the terms stay about as large as the data that they fit.
     has_grown = jnp.abs(end.x) > MIN_GROWTH * end.start_sizes
     has_huge_term = end.curvatures * end.x**2 > MIN_GROWTH**2 * (jnp.abs(state.first_value) + jnp.abs(state.value))
-    is_singular = model.eigenvalues[0] <= model.eigenvalue_error
+    is_singular = end.model.eigenvalues[0] <= end.model.eigenvalue_error
     has_run_away = is_singular & (jnp.sum(has_grown & has_huge_term) > 1)
     has_run_away |= end.falls_along_valley() | end.is_on_joint_asymptote()
     is_unexplained = end.has_dormant_variables() | end.is_curved_saddle()
@@ -64,11 +58,12 @@ def has_unexplained_flatness(
 
 
 class _EndOfRun:
-    """The flat point `x` at which a run from `start` has ended, with about the magnitudes of the Hessian's diagonal."""
+    """The flat point `x` at which a run from `start` has ended, and a `model` whose eigenvectors are flat directions.
 
-    def __init__(
-        self, problem: Problem, objective: Problem, state: TrustRegionState, curvatures: Array, start: Array, box: Box
-    ):
+    The tests that are costly for each variable take only the `suspects`. `curvatures` is about the Hessian's diagonal.
+    """
+
+    def __init__(self, problem: Problem, objective: Problem, state: TrustRegionState, start: Array, box: Box):
         self.oracle = TracedOracle(problem, state.x)
         self.objective = objective
         self.state = state
@@ -76,7 +71,14 @@ class _EndOfRun:
         self.box = box
         self.x = trees.flatten(state.x)
         self.start_sizes = jnp.maximum(jnp.abs(start), 1)
-        self.curvatures = curvatures
+        if (model := state.model) is None:
+            is_free = box.is_free(self.x, state.gradient)
+            self.model, self.suspects, self.curvatures = model_flat_subspace(
+                self.oracle, self.x, state.gradient, is_free
+            )
+        else:
+            self.model, self.suspects = model, jnp.arange(self.x.size)
+            self.curvatures = model.scale**2 * jnp.abs(model.eigenvectors**2 @ model.eigenvalues)
         self.tolerance = default_tolerance(self.oracle.machine_epsilon)
         terms = self.curvatures @ self.x**2  # Beside a start of ones, any fit of tiny data would look exact.
         self.is_exact_fit = jnp.abs(state.value) <= self.tolerance**2 * jnp.minimum(jnp.abs(state.first_value), terms)
@@ -119,17 +121,6 @@ class _EndOfRun:
         can_rise = _holds_for_any(lambda index: change_at(index) > min_change, num_probes)
         return _holds_for_any(lambda index: change_at(index) < -min_change, ~can_rise * num_probes)
 
-
-class _EndWithModel(_EndOfRun):
-    """The end of a run with a dense `model`, whose eigenvectors give the flat directions."""
-
-    def __init__(
-        self, problem: Problem, objective: Problem, state: TrustRegionState, model: Model, start: Array, box: Box
-    ):
-        curvatures = model.scale**2 * jnp.abs(model.eigenvectors**2 @ model.eigenvalues)
-        super().__init__(problem, objective, state, curvatures, start, box)
-        self.model = model
-
     def _share_piece(self, first: Array, second: Array) -> Array:
         """Return whether two flat points are known to lie on the same side of each kink."""
         if not self.has_hinges:
@@ -147,10 +138,11 @@ class _EndWithModel(_EndOfRun):
         """Return whether variables would have an effect only at another order of magnitude."""
         x, state, model = self.x, self.state, self.model
         is_flat = model.eigenvalues <= self.tolerance * model.eigenvalues[-1]
-        flat_direction = model.to_step(is_flat * np.random.default_rng(0).standard_normal(x.size).astype(x.dtype))
+        flat_direction = model.to_step(is_flat * np.random.default_rng(0).standard_normal(is_flat.size).astype(x.dtype))
         ends = Ends(self.start, x, state.value, flat_direction)
-        is_level = find_level_scalings(ends, self.first_gradient, state.first_value)
-        pairs = jnp.argwhere(is_level, size=MAX_SCALINGS)
+        suspect_ends = Ends(self.start[self.suspects], x[self.suspects], state.value, flat_direction[self.suspects])
+        is_level = find_level_scalings(suspect_ends, self.first_gradient[self.suspects], state.first_value)
+        pairs = self.suspects[jnp.argwhere(is_level, size=MAX_SCALINGS)]
 
         def is_in_wrong_units(index: Array) -> Array:
             pair, side, keeps_fit = jnp.unravel_index(index, (MAX_SCALINGS, 2, 2))
@@ -172,29 +164,32 @@ class _EndWithModel(_EndOfRun):
         eps = float(jnp.finfo(x.dtype).eps)
         growths = jnp.abs(x) / self.start_sizes
         leader = jnp.argmax(growths)
-        is_suspect = (model.eigenvalues[0] <= model.eigenvalue_error) & (growths[leader] > _MIN_VALLEY_GROWTH)
-        rates = model.eigenvectors[:, 0] / model.scale / x
+        is_flat = model.eigenvalues <= model.eigenvalue_error
+        has_valley = is_flat.any() & (growths[leader] > _MIN_VALLEY_GROWTH)
+        rates = model.to_step(is_flat * model.eigenvectors[leader]) / x  # Several valleys may be flat at once.
         exponents = jnp.clip(jnp.nan_to_num(jnp.round(rates / rates[leader])), -2, 2)
         mirrored = jnp.where(growths > MIN_GROWTH, _MIRROR_FACTOR * x, x)
-        is_refitted = self.box.is_free(x, state.gradient) & (jnp.arange(x.size) != leader)
+        suspects = self.suspects
+        is_refitted = (self.box.is_free(x, state.gradient) & (jnp.arange(x.size) != leader))[suspects]
 
         # Rounding errors grow with the terms that cancel.
-        terms = jnp.sqrt(jnp.abs(model.eigenvectors**2 @ model.eigenvalues)) @ jnp.abs(model.scale * x)
+        terms = jnp.sqrt(self.curvatures) @ jnp.abs(x)
         noise = eps * (terms * jnp.sqrt(jnp.abs(state.value)) + VALUE_ROUNDINGS * jnp.abs(state.first_value))
         target = state.value - default_tolerance(eps) * jnp.abs(state.value) - noise
 
         def should_continue(carry: tuple[Array, Array, Array]) -> Array:
             count, _, is_lower = carry
-            return is_suspect & (count < 2 * _FLOOR_STEPS) & ~is_lower
+            return has_valley & (count < 2 * _FLOOR_STEPS) & ~is_lower
 
         def newton_step(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
             count, point, _ = carry
             point = jnp.clip(jnp.where(count == _FLOOR_STEPS, mirrored, point), self.box.lower, self.box.upper)
             value, gradient = self.oracle.first_order(point)
-            hessian = self.oracle.hessian(point)
+            hessian = self.oracle.hessian(point, suspects)
             units = jnp.where(is_refitted & (hessian.diagonal() > 0), jax.lax.rsqrt(hessian.diagonal()), 0)
-            damped = units[:, None] * hessian * units + VALUE_ROUNDINGS * eps * jnp.eye(x.size, dtype=x.dtype)
-            return count + 1, point - units * cho_solve(cho_factor(damped), units * gradient), value < target
+            damped = units[:, None] * hessian * units + VALUE_ROUNDINGS * eps * jnp.eye(len(suspects), dtype=x.dtype)
+            step = -units * cho_solve(cho_factor(damped), units * gradient[suspects])
+            return count + 1, point.at[suspects].add(step), value < target
 
         first_carry = jnp.int32(0), x * 2**exponents, jnp.asarray(False)
         _, _, is_lower = jax.lax.while_loop(should_continue, newton_step, first_carry)
