@@ -107,8 +107,6 @@ class Journal:
     ):
         """Open the journal of checkpoints for a call of the default solver from `start`.
 
-        One call may run several algorithms in turn. The journal has one entry for each of these runs.
-
         **Arguments:**
         - `checkpoint`: says where and how often to write.
         - `search`: the plan of a search from several starts, if the call is one.
@@ -182,8 +180,7 @@ class Journal:
                 differing_argument = "problem"
             self.origin = identity.get("origin", self.origin)
 
-            # The solver runs are stored in the sections "0", "1", and so on. Each pass appends one entry, so the number
-            # of entries is the index of the next section.
+            # The solver runs are stored in the sections "0", "1", and so on.
             while run_arrays := extract_section(arrays, str(len(self._entries))):
                 # A run has history rows only if it has reached a restart point. "start" is its initial point.
                 history_rows = run_arrays.get("rows")
@@ -239,7 +236,6 @@ class Journal:
             """Recompute the table at the test points, multiplied by `factor` and clipped to the bounds."""
             return _summarize_values(problem, [problem.clip_to_bounds(factor * point) for point in identity["points"]])
 
-        # `reproduces_values` tries the factor 1 first. On a mismatch, it measures the noise with factors near 1.
         return reproduces_values(stored_sums, recompute_table, rounding=rounding, error=tolerances)
 
     def open_next_entry(
@@ -304,17 +300,13 @@ class Journal:
         # A checkpoint counts steps in units of the interval: with the interval 10, steps 0, 10, 20 become 0, 1, 2.
         history["step"] = run.history["step"][::interval] // interval
 
-        stopping_test_index = int(run.status.test)
-        status_code = encode_status(run.status.ending, stopping_test_index)
-        seconds = time.perf_counter() - self._start_time
-        x_as_pytree = self._problem.tree(run.x)
         contents = build_checkpoint_tree(
             step=run.steps,
-            point=x_as_pytree,
-            status_code=status_code,
+            point=self._problem.tree(run.x),
+            status_code=encode_status(run.status.ending, int(run.status.test)),
             arrays=journal_arrays,
             history=history,
-            seconds=seconds,
+            seconds=time.perf_counter() - self._start_time,
             calls=calls,
         )
 
@@ -385,11 +377,7 @@ def _collect_data_arrays(problem: HostProblem) -> list[np.ndarray]:
 
 
 def _checkpoint_header(problem: HostProblem, start: np.ndarray, options: RunOptions) -> dict[str, object]:
-    """Return the header of a checkpoint: the options, and the fingerprints by which a resumed call is recognized.
-
-    The fingerprints cover the bounds, the constraints' limits, the loss, the `start`, and the arrays of data that the
-    problem's functions expose.
-    """
+    """Return the header of a checkpoint: the options, and the fingerprints by which a resumed call is recognized."""
     metric_names = metric_names_of(problem)
     rules = parse_stopping_rules(
         options.stop, default=None, metric_names=metric_names, lower_bound=problem.lower_bound, label="the problem"

@@ -238,7 +238,6 @@ class IterationMonitor:
         self.extra_names = tuple(name for name in self.recorded_names if name not in self.metric_names)
         self.history_rows = list[Sequence[Scalar]]()
 
-        # Each of the user's stopping rules has a memory of its own.
         self.stopping_rules = parse_stopping_rules(
             options.stop,
             default=None,
@@ -270,13 +269,10 @@ class IterationMonitor:
             display_options={"callback": options.callback, "progress": options.progress},
         )
 
-        # If the store has a restart point within the limit of steps, restore it. That also sets `restart_state`.
         self.restart_state: NamedArrays | None = None  # the method's own arrays, if the run is resumed
-        restart_point = None if restart_store is None else restart_store.restart
-        if restart_point is not None:
-            next_step = restart_point.num_rows  # The history has one row for each step from 0 on.
-            if next_step <= max_steps:
-                self._restore(restart_point)
+        restart = None if restart_store is None else restart_store.restart
+        if restart is not None and restart.num_rows <= max_steps:  # The history has a row for each step from 0 on.
+            self._restore(restart)
 
     def __call__(self, x: np.ndarray, *metrics: Scalar, done: Scalar = False, **scalars: Scalar) -> bool:
         """Record an iteration at `x`, set `termination` if the run must end, and return whether it has ended.
@@ -392,13 +388,11 @@ class IterationMonitor:
 
         final_point = self.final_point or FinalPoint(self.x, self.history_rows[-1])
 
-        # The status says how the run has ended. If a stopping rule has ended it, `test` is its index in `tests`.
-        rule_descriptions = tuple(rule.describe() for rule in self.stopping_rules)
         status = Status(
             code=np.int32(self.termination),
             step=np.int32(self.step),
             test=np.int32(self.stopping_test_index),
-            rule_descriptions=rule_descriptions,
+            rule_descriptions=tuple(rule.describe() for rule in self.stopping_rules),
             solver=self.name,
             cause=final_point.remark,
             algorithm_ids=self.algorithm_ids,
@@ -506,11 +500,9 @@ class IterationMonitor:
         recent_values = values[window_start:]
         previous_values = values[window_start - _STALL_WINDOW : window_start]
 
-        # The values hover about one level if their range in the last window is tiny.
         hovers = np.ptp(recent_values) <= _HOVERING_RANGE * abs(recent_values[-1])
 
-        # If the smallest error lies far back, a wide range counts as hovering too, as long as the median stays in
-        # place.
+        # If the smallest error lies far back, a wide range counts as hovering too, provided the median stays.
         steps_since_smallest_error = len(errors) - np.argmin(errors)
         if steps_since_smallest_error > _WINDOWS_WITHOUT_PROGRESS * _STALL_WINDOW:
             median_change = abs(np.median(recent_values) - np.median(previous_values))
@@ -540,7 +532,6 @@ class IterationMonitor:
         return False
 
     def _progress_view(self) -> ProgressView:
-        """Return the last iteration as the progress bar and the user's callback see it."""
         return view_of_point(self.problem, self.x.copy(), self.step, self.metrics, self.options)
 
 

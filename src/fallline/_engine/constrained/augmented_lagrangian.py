@@ -171,11 +171,9 @@ class _MethodOfMultipliers:
             if has_moved:
                 self.current = accepted
                 self.values.append(accepted.value)
-                is_stopped = self._report(accepted)
-                if is_stopped or end_if_collapsed(monitor):
+                if self._report(accepted) or end_if_collapsed(monitor):
                     break
 
-            # Between steps, the multipliers and penalties may change, or the run may converge.
             self._update_round(previous.x, has_moved=has_moved)
             if monitor.has_ended:
                 break

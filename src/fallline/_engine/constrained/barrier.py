@@ -206,7 +206,7 @@ class BarrierMethod:
     # ---- the iteration: Algorithm A ----------------------------------------------------------------
 
     def solve(self) -> bool:
-        """Run the main loop of Wächter and Biegler's method. Return True if it fails to become feasible.
+        """Run the main loop of Wächter and Biegler's method.
 
         Each iteration lowers the barrier parameter if possible, and moves `self.current` by a line search along
         Newton's step. If the search fails, a restoration phase lowers only the violation of the constraints.
@@ -257,22 +257,22 @@ class BarrierMethod:
         is_near_solution, is_solution = self._test_convergence(
             step, barrier_function_gradient, infeasibility, value_noise
         )
-        self._record_convergence(is_near_solution=is_near_solution, is_solution=is_solution)
+
+        # Several iterations in a row near the solution also end the barrier problem.
+        controls = self.controls
+        controls.final_iterations_left = controls.final_iterations_left - 1 if is_near_solution else _FINAL_ITERATIONS
+        controls.is_subproblem_solved = is_solution or controls.final_iterations_left == 0
 
         is_stagnant = self._update_violation_stagnation(infeasibility)
         has_moved = not is_stagnant and self._line_search(
             solve_newton_system, step, barrier_function_gradient, value_noise
         )
 
-        # If the point has not moved, the barrier problem counts as solved when the point is near a
-        # solution or is feasible up to rounding. Otherwise feasibility must be restored.
-        needs_restoration = False
-        if not has_moved:
-            if is_near_solution or infeasibility <= max(1e-9, 100 * machine_epsilon):
-                self.controls.is_subproblem_solved = True
-            else:
-                needs_restoration = True
-        return has_moved, needs_restoration
+        # Without a move, the barrier problem counts as solved near a solution, or if feasible up to rounding.
+        is_settled = is_near_solution or infeasibility <= max(1e-9, 100 * machine_epsilon)
+        if not has_moved and is_settled:
+            controls.is_subproblem_solved = True
+        return has_moved, not (has_moved or is_settled)
 
     def _update_violation_stagnation(self, infeasibility: float) -> bool:
         """Count the iterations since the violation fell by a tenth or was tiny. Return whether they are too many."""
@@ -294,7 +294,7 @@ class BarrierMethod:
         controls = self.controls
         final_mu = self._final_barrier()
 
-        # Stop once μ is within a small factor of its final value, since a further decrease would gain little.
+        # Closer to its final value, a further decrease of μ would gain little.
         while controls.barrier > _FINAL_BARRIER_MARGIN * final_mu:
             mu = controls.barrier
 
@@ -306,7 +306,6 @@ class BarrierMethod:
             self.past_barriers_and_hessians.append((mu, self.barrier_hessian()))
             controls.barrier = max(final_mu, min(_BARRIER_FACTOR * mu, mu**_BARRIER_EXPONENT))
 
-            # Start the new barrier problem with an empty filter.
             self.filter.entries.clear()
             controls.is_subproblem_solved = False
             controls.final_iterations_left = _FINAL_ITERATIONS
@@ -359,7 +358,6 @@ class BarrierMethod:
         Both tests limit the infeasibility, and the change of the value (gain) that Newton's step predicts.
 
         **Arguments:**
-        - `step`: Newton's step.
         - `gradient`: the gradient of the barrier function.
         - `infeasibility`: the largest relative violation of a constraint.
         - `value_noise`: the error of the objective's value.
@@ -384,13 +382,6 @@ class BarrierMethod:
         relative_step = np.max(np.abs(step.v) / (1 + np.abs(point.v)))
         has_tiny_step = relative_step <= _TINY_STEP_ROUNDINGS * machine_epsilon and infeasibility <= _NEAR_INFEASIBILITY
         return bool(is_nearly_solved), bool(is_solved or has_tiny_step)
-
-    def _record_convergence(self, *, is_near_solution: bool, is_solution: bool) -> None:
-        """Mark the barrier problem as settled at a solution, or after several iterations in a row near the solution."""
-        controls = self.controls
-        iterations_left = controls.final_iterations_left - 1 if is_near_solution else _FINAL_ITERATIONS
-        controls.final_iterations_left = iterations_left
-        controls.is_subproblem_solved = is_solution or iterations_left == 0
 
     def _is_cycling(self) -> bool:
         """Record the end of a restoration, and return whether the last four have led to the same violation."""
@@ -491,7 +482,6 @@ class BarrierMethod:
             c ← (fraction of the last step) · c + (violation at the last trial point).
 
         **Arguments:**
-        - `solve_newton_system`: returns the step for a gradient of the Lagrangian and a violation.
         - `gradient`: the gradient of the barrier function.
         - `rejected_trial`, `rejected_fraction`: the rejected point, and the fraction of the step that has led to it.
         - `is_acceptable`: the line search's test of a trial point.
@@ -510,8 +500,7 @@ class BarrierMethod:
             if is_acceptable(trial) and self._accept_trial(trial, step, fraction):
                 return True
 
-            has_lower_violation = trial.violation_norm < _CORRECTION_PROGRESS * last_trial.violation_norm
-            if not has_lower_violation:
+            if not trial.violation_norm < _CORRECTION_PROGRESS * last_trial.violation_norm:
                 break
             last_trial, last_fraction = trial, fraction
         return False

@@ -44,7 +44,6 @@ def find_final_point(run: BarrierMethod) -> tuple[np.ndarray, np.ndarray]:
     on_bounds = np.where(at_lower[:n], problem.lower, slack_problem.to_user_point(end.v))
     on_bounds = np.where(at_upper[:n], problem.upper, on_bounds)
 
-    # Move only if the constraints with `keep_feasible` hold there, and if the objective is defined there.
     if problem.may_evaluate(on_bounds):
         x = problem.keep_if_defined(x, on_bounds)
     return x, slack_problem.unscale_multipliers(multipliers)

@@ -69,7 +69,10 @@ def _branch_in_batch(
         return jnp.asarray(array) if is_batched else jnp.broadcast_to(array, (batch_size, *jnp.shape(array)))
 
     def compute_member(index: Array) -> PyTree:
-        return costly_branch(*_select_member(arguments, arguments_are_batched, index))
+        def select(array: Array, is_batched: bool) -> Array:
+            return jnp.asarray(array)[index] if is_batched else array
+
+        return costly_branch(*jax.tree.map(select, arguments, arguments_are_batched))
 
     def has_waiting_member(state: tuple[Array, PyTree]) -> Array:
         is_waiting, _ = state
@@ -90,15 +93,6 @@ def _branch_in_batch(
     if batch_size > 0:
         _, results = jax.lax.while_loop(has_waiting_member, compute_group, (is_waiting, results))
     return results, jax.tree.map(lambda _: True, results)
-
-
-def _select_member(batch: PyTree, has_batch_axis: PyTree, index: Array) -> PyTree:
-    """Return one member of a batch. Arrays without a batch axis are shared, and are returned as they are."""
-
-    def select(array: Array, is_batched: bool) -> Array:
-        return jnp.asarray(array)[index] if is_batched else array
-
-    return jax.tree.map(select, batch, has_batch_axis)
 
 
 def step_where(is_needed: Bool[Array, ""], step: Callable[..., _Result], state: _Result, *parts: PyTree) -> _Result:

@@ -92,8 +92,7 @@ class Filter:
 
         This is the switching condition of Wächter and Biegler.
         """
-        is_descent_direction = directional_derivative < 0
-        if not is_descent_direction:
+        if not directional_derivative < 0:
             return False
 
         # NumPy's powers overflow to infinity, where Python's would raise.

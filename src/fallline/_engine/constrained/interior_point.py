@@ -201,7 +201,6 @@ class InteriorPoint(Solver):
             done=is_last_step,
         )
 
-        # Before the run ends, check that the scaling of the constraints still fits the point. If not, the run goes on.
         checked_state, lagrangian_size = self._continue_if_scaling_is_stale(problem, state, stepped_state)
 
         # The state has no status field. So at the end, a special value of the radius tells the caller whether the

@@ -88,8 +88,7 @@ def build_model(problem: Constrained, state: InteriorPointState, distances: Arra
     scaled_gradient = jnp.where(is_free, gradient / variable_scales, 0)
     scaled_jacobian = jnp.where(is_free, point.jacobian / variable_scales, 0) * state.constraint_weights[:, None]
 
-    # The first step has no radius yet, and uses this default: the larger of the norms of the scaled point and of
-    # the scaled gradient.
+    # The first step has no radius yet, and uses this default.
     default_radius = jnp.maximum(
         jnp.linalg.norm(variable_scales * typical_magnitudes), jnp.linalg.norm(scaled_gradient)
     )
@@ -126,8 +125,7 @@ def try_step(problem: Constrained, state: InteriorPointState, model: BarrierMode
     scaled_solution = composite_step(model, state.radius)
     step = scaled_solution.change / model.scale
 
-    # Shorten the step so that it keeps a margin from the bounds. The margin shrinks along with the barrier
-    # parameter.
+    # The step keeps a margin from the bounds, which shrinks along with the barrier parameter.
     distances = bounds.distances(point.v)
     margin = jnp.minimum(_BOUNDARY_MARGIN, _MARGIN_PER_PROGRESS * barrier_progress(state))
     fraction = _fraction_to_boundary(distances, step, margin)
@@ -234,8 +232,7 @@ def _predict_merit_reduction(
 ) -> _Prediction:
     """Predict by how much a `fraction` of a step lowers the merit function, and choose the merit's penalty.
 
-    The merit function is the barrier function plus `penalty` times the norm of the violation. `value_scale` is the
-    typical magnitude of the objective.
+    `value_scale` is the typical magnitude of the objective.
     """
     slope = jnp.vdot(model.gradient, step.change)
     curvature = jnp.vdot(step.change, model.hessian @ step.change)

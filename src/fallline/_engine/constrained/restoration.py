@@ -91,7 +91,6 @@ def _take_damped_step(system: NewtonSystem, point: SlackPoint, barrier: float, d
     zero_vector = np.zeros_like(violation_gradient)
     step = zero_vector if solve is None else solve(zero_vector, point.violation).v
 
-    # Go at most 99% of the way to each bound.
     interior_step = np.clip(step, -0.99 * to_lower, 0.99 * to_upper)
 
     trial = slack_problem.evaluate(point.v + interior_step)

@@ -131,8 +131,7 @@ class SlackProblem:
         self.inequality_indices = inequality_indices
         self._keep_feasible_slack_indices = np.flatnonzero(constraints.keep_feasible[inequality_indices])
 
-        # Scale x by dividing by `self.units`. The units are the sizes from `scaling`, except that a fixed variable has
-        # the size 0 and gets the unit 1. Scale each slack by the same factor as its constraint.
+        # A fixed variable has the size 0, and gets the unit 1. A slack has the factor of its constraint.
         self.units = np.where(scaling.sizes > 0, scaling.sizes, 1)
         slack_units = 1 / scaling.constraint_factors[inequality_indices]
 
@@ -140,8 +139,7 @@ class SlackProblem:
         upper = np.concatenate([problem.upper, constraints.upper_limits[inequality_indices]])
         self.bounds = np.array([lower, upper]) / np.concatenate([self.units, slack_units])
 
-        # Only the finite bounds of variables that are not fixed need a barrier. Like `bounds`, the mask has a row for
-        # the lower bounds and a row for the upper bounds.
+        # Only the finite bounds of variables that are not fixed need a barrier.
         scaled_lower, scaled_upper = self.bounds
         self.is_bounded = np.isfinite(self.bounds) & (scaled_lower < scaled_upper)
         self.num_bounds = int(self.is_bounded.sum())
@@ -193,8 +191,6 @@ class SlackProblem:
         self.problem.objective.calls["constraint"] += 1
         constraint_values = self.constraints.function.values(x) * constraint_factors
 
-        # The slack of a `keep_feasible` constraint is set to the constraint's value. The barrier on the slack then
-        # keeps the constraint itself within its limits.
         if self._keep_feasible_slack_indices.size > 0:
             v = self._reset_keep_feasible_slacks(v, constraint_values)
 
@@ -202,7 +198,6 @@ class SlackProblem:
         targets = self.constraints.lower_limits * constraint_factors
         targets[self.inequality_indices] = v[self.n :]
 
-        # The objective may be called only where the `keep_feasible` constraints hold.
         may_evaluate_objective = self.problem.may_evaluate(x)
         value = self.scaling.objective_factor * self.problem.objective.value(x) if may_evaluate_objective else np.inf
         return SlackPoint(v, value, violation=constraint_values - targets)

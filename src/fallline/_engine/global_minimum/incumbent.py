@@ -90,8 +90,7 @@ class Incumbent:
     def best_result(self, value_slack: float, *, accepts_same_point: bool) -> Solved | None:
         """Return the best solution that the local runs have found.
 
-        `self.x` is the lowest feasible point seen so far, and `self.value` is its value. A solution with a certificate
-        is preferred to that point if it is nearly as good. The first of these that exists is returned:
+        A solution with a certificate is preferred to `self.x` if it is nearly as good. The first of these is returned:
 
         1. A certified solution whose value is within `value_slack` of `self.value`.
         2. Only if `accepts_same_point`: a certified solution that is very close to `self.x`, whatever its value.

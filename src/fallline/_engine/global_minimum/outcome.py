@@ -40,7 +40,6 @@ def conclude_run(solver: DefaultSolver, best_result: Solved, proof: Proof, *, wa
 
 
 def _with_status(result: Solved, ending: Ending, cause: str) -> Solved:
-    """Return the `result` with this `ending` as its status code, and with `cause` as the explanation."""
     status = dataclasses.replace(result.run.status, code=np.int32(ending), cause=cause, test=np.int32(NO_STOPPING_RULE))
     run = result.run._replace(status=status)
     return result._replace(run=run)
@@ -50,14 +49,10 @@ def _inconclusive_certificate(solver: DefaultSolver, best_result: Solved) -> Cer
     """Return an inconclusive certificate for a result whose point was never tested for optimality."""
     problem = solver.problem
     run = best_result.run
-
-    # The run's point is a flat vector. Split it into arrays, and then put these into the user's own container.
-    arrays = problem.tree(run.x)
-    user_point = problem.rebuild(arrays)
     return Certificate(
         verdict=Verdict.INCONCLUSIVE,
         reason=str(run.status.cause) or "the run was stopped before its best point was examined",
-        x=user_point,
+        x=problem.rebuild(problem.tree(run.x)),
         value=run.value,
         gradient_norm=np.nan,
         gradient_scale=np.nan,

@@ -101,11 +101,6 @@ class _GlobalRun:
         progress_bar: ProgressBar,
         objective: Callable[[Points, Callable[[], bool]], Values] | None,
     ):
-        """Set up a global run of search and proof, whose time counts from `start_time`, read from `time.perf_counter`.
-
-        `is_interrupted()` says whether the user has stopped it, and `progress_bar` shows its progress.
-        `objective(points, stop)`, if given, evaluates many points at once in the place of the problem.
-        """
         self._problem = problem
         self._options = options
         self._start_time = start_time
@@ -183,7 +178,6 @@ class _GlobalRun:
         incumbent = self._incumbent
 
         def merit(points: Points) -> Values:
-            """Return the values with a penalty for violations, and offer the best feasible point to the incumbent."""
             values, violations = self._evaluator(points)
             self._update_incumbent(points, values, violations)
             self._show_progress()
@@ -217,7 +211,6 @@ class _GlobalRun:
         return points
 
     def _update_incumbent(self, points: Points, values: Values, violations: np.ndarray) -> None:
-        """Offer the lowest feasible one of some points to the incumbent."""
         values = np.where(np.isnan(values) | (violations != 0).any(axis=1), np.inf, values)
         best = int(np.argmin(values))
         if values[best] < self._incumbent.value:
@@ -268,8 +261,7 @@ class _GlobalRun:
         # A few calls are reserved, because the caller finally tests whether the function is noisy.
         meter = options.meter
         if meter is not None:
-            calls_spent = self._search_calls
-            meter.max_calls = math.inf if options.calls is None else options.calls - calls_spent - _NOISE_CALLS
+            meter.max_calls = math.inf if options.calls is None else options.calls - self._search_calls - _NOISE_CALLS
             meter.should_stop = lambda: self._must_stop(_OVERTIME_SECONDS)
         with contextlib.suppress(CallsExhausted):
             if self._problem.constraints is not None:  # Short runs come first, to find feasible points.
@@ -302,8 +294,6 @@ class _GlobalRun:
 
     def _minimize_with_proof(self, bounder: IntervalBounder) -> str:
         """Search for a low point, and prove by branch and bound that it is a global minimum up to the tolerance.
-
-        `bounder` gives lower bounds of the objective on boxes.
 
         Return a sentence that says why the proof is incomplete, or an empty string if it is complete.
         """
@@ -355,14 +345,12 @@ class _GlobalRun:
             self._lower_bound = max(self._lower_bound, branch_and_bound.lower_bound)
             self._record_history()
 
-            # Activity 1: local runs from the midpoints.
             allowed_seconds = _SEARCH_FRACTION * (self._elapsed_seconds - start_time)
             local_run_start = self._elapsed_seconds
             self._try_midpoints(midpoints, may_explore=local_run_seconds < allowed_seconds)
             local_run_seconds += self._elapsed_seconds - local_run_start
 
-            # Activity 2: a derivative-free search. It gets as many calls as all earlier searches together, but no more
-            # than the user's limit has left.
+            # A search gets as many calls as all earlier ones together, but no more than the user's limit has left.
             call_budget = min(self._search_calls, (self._options.calls or math.inf) - self._search_calls)
             has_time = search_seconds + _MIN_SHORT_RUN_SECONDS < allowed_seconds
             if has_time and call_budget > 0 and not branch_and_bound.is_empty:
@@ -477,8 +465,6 @@ class _GlobalRun:
         best_solution = self._best_result() or self._make_last_resort_solution()
         has_feasible_point = incumbent.x is not None
         value = best_solution.run.value if has_feasible_point else np.inf
-
-        # The lower bound can never exceed a value that has been attained.
         lower_bound = min(self._lower_bound, incumbent.value)
 
         # A lower bound of +∞ is a complete proof that the problem is infeasible.

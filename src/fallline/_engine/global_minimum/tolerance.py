@@ -36,11 +36,7 @@ class GapTolerance:
     """The options `gap` and `absolute_gap`, with what has been measured at the best point."""
 
     def __init__(self, gap: float, absolute_gap: float | None, problem: HostProblem, evaluator: BatchEvaluator):
-        """Store the tolerances, and draw the directions in which the objective is probed.
-
-        `gap` and `absolute_gap` are the user's relative and absolute tolerances for best value − lower bound. The
-        relative tolerance is raised to the rounding error of the value, if it is smaller.
-        """
+        """Raise the relative `gap` to the rounding error of the value, and draw the directions of the probes."""
         self._relative_gap = max(gap, SUM_ERROR_IN_EPSILONS * problem.machine_epsilon)
         self._absolute_gap = absolute_gap
         self._problem = problem
@@ -65,11 +61,7 @@ class GapTolerance:
                 self._local_variation = self._global_variation
 
     def measure_scales_at(self, x: np.ndarray, value: float, bounder: IntervalBounder) -> None:
-        """Adapt the tolerance to a new best point `x`, whose objective is `value`.
-
-        Three things are measured: how much the objective varies around `x`, the rounding error of the value, and the
-        absolute tolerance for a value near 0. `bounder` encloses exact values by interval arithmetic.
-        """
+        """Adapt the tolerance to a new best point `x`, whose objective is `value`."""
         box_widths = self._problem.upper - self._problem.lower
         variable_sizes = np.minimum(np.abs(x), box_widths)
         nearby_values, _violations = self._evaluator(self._points_around(x, variable_sizes))
@@ -171,10 +163,7 @@ class GapTolerance:
         return max(_VIOLATION_TOLERANCE, 10 * problem.machine_epsilon) * float(np.abs(multipliers) @ terms)
 
     def allowed_gap(self, value: float) -> float:
-        """Return how far the lower bound may lie below this best `value` in a complete proof.
-
-        The result is the largest of the relative tolerance, the errors of the value, and the user's absolute tolerance.
-        """
+        """Return how far the lower bound may lie below this best `value` in a complete proof."""
         if not math.isfinite(value):
             return 0.0
         relative_allowance = self._apply_relative_tolerance(value)

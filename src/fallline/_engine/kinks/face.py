@@ -79,8 +79,7 @@ def solve_kink_conditions(
 ) -> Face | None:
     """Find subgradients of the kinks at `x`, and multipliers, with which the gradient of the Lagrangian vanishes.
 
-    Each kink σ(z), such as |z|, is replaced by θ·z, with a subgradient θ. `relaxation` holds the problem and its kinks,
-    and `location` says which kinks `x` lies on. A constraint counts as active within `tolerance` of a limit.
+    `location` says which kinks `x` lies on. A constraint counts as active within `tolerance` of a limit.
 
     Return a `Face`, which holds the subgradients, the multipliers, and the normals of the kinks across which the value
     rises. Return None if there is no solution, or if a kink at `x` is not convex.
@@ -109,7 +108,6 @@ def solve_kink_conditions(
         relaxation_state=state,
         multipliers=multipliers,
         normals=equation_matrix @ argument_gradients,
-        # This is the error of the objective that comes from arguments (gaps) that are not exactly 0.
         value_rounding_error=_value_error_from_gaps(relaxation, x, location, kink_weights),
     )
 
@@ -128,8 +126,7 @@ def _solve_stationarity(
 ) -> _StationaryPoint | None:
     """Solve ∇L = 0 for the subgradients θ and the multipliers by Newton's method. Return None if that fails.
 
-    In the Lagrangian L, each kink σ(z) is replaced by θ·z. The equations are linear in θ unless kinks are nested, so
-    the iteration ends when their Jacobian no longer changes.
+    The equations are linear in θ unless kinks are nested, so the iteration ends when their Jacobian no longer changes.
 
     `tolerance` decides which constraints are active, and `subgradient_error` is the error that θ may have.
     """
@@ -142,15 +139,14 @@ def _solve_stationarity(
     last_jacobian = None
     did_last_solve_succeed = False
     for _ in range(_MAX_NEWTON_ROUNDS):
-        # Row i of the Jacobian is ∂(∇L)/∂θᵢ = weightᵢ · ∇zᵢ, where the weight is ∂L/∂σᵢ. "Gap" is another word for z.
+        # Row i of the Jacobian is ∂(∇L)/∂θᵢ = weightᵢ · ∇zᵢ, where the weight is ∂L/∂σᵢ.
         weights = relaxation.kink_weights(x, state, multipliers)
         argument_gradients = relaxation.gap_gradients(x, state, is_on_kink)
         jacobian = scaled(argument_gradients, left=weights[is_on_kink])
         if not np.isfinite(entries(jacobian)).all():
             return None
 
-        # If the previous round's solve has not changed the Jacobian, the equations were linear, and that solve is
-        # final.
+        # If the last solve has not changed the Jacobian, the equations were linear, and that solve is final.
         if last_jacobian is not None and abs(jacobian - last_jacobian).max() <= subgradient_error * abs(jacobian).max():
             return _StationaryPoint(state, multipliers, weights, argument_gradients) if did_last_solve_succeed else None
 
@@ -243,7 +239,7 @@ def _are_kinks_convex(
     if stays_positive[is_on_kink].all():
         return True
 
-    # Case 2: the weight stays 0 even under a larger perturbation. "Gap" is another word for argument.
+    # Case 2: the weight stays 0 even under a larger perturbation.
     sizes = variable_sizes_of(x)
     far_offset_sizes = _FAR_PROBE_DISTANCE * relaxation.typical_gap_changes(x, sizes)
     far_point, far_argument_offsets = _perturb_point_and_kinks(

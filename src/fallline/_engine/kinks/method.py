@@ -97,8 +97,7 @@ def solve_with_kinks(
     if not is_near_kink:
         return multipliers
 
-    # The smooth method has ended the monitor's run, so reopen it. That fails if the end came from a limit or from a
-    # stopping rule of the user.
+    # The smooth method has ended the run. It stays ended if a limit or a stopping rule of the user was the cause.
     may_continue = monitor.reopen()
     return _run_kink_method(relaxation, monitor.x, monitor) if may_continue else multipliers
 
@@ -107,9 +106,6 @@ def _run_until_near_kink(
     smooth_method: HostMethod, problem: HostProblem, relaxation: Relaxation, x0: np.ndarray, monitor: IterationMonitor
 ) -> tuple[np.ndarray | None, bool]:
     """Run a method for smooth problems from `x0`, until it ends or a periodic check finds it near a kink.
-
-    A kink is near if the distance of its argument from the kink is a small fraction of the argument's change since
-    `x0`.
 
     Return the method's Lagrange multipliers, and whether its last iterate `monitor.x` is near a kink.
     """
@@ -161,8 +157,7 @@ def _should_start_relaxed(relaxation: Relaxation, x: np.ndarray) -> bool:
     arguments = location.gaps[is_relu_or_abs]  # the arguments z of these kinks
     num_positive = np.count_nonzero(arguments > 0)
     num_negative = np.count_nonzero(arguments < 0)
-    has_many_kinks = min(num_positive, num_negative) > len(x)
-    return bool(has_many_kinks)
+    return bool(min(num_positive, num_negative) > len(x))
 
 
 def _has_met_kink(relaxation: Relaxation, start: np.ndarray, x: np.ndarray, fraction: float) -> bool:
@@ -350,15 +345,12 @@ class _MethodOfMultipliers:
         layout = self.relaxation.layout
         machine_epsilon = self.problem.machine_epsilon
 
-        # `ascent_direction` subtracts the largest argument from the arguments of a maximum, and leaves other arguments
-        # unchanged.
         raw_arguments = self.relaxation.gaps(x, stage.relaxation_state)
         arguments = layout.map_blocks(SubgradientSet.ascent_direction, raw_arguments)
         new_subgradients = layout.map_blocks(SubgradientSet.project, stage.slopes + arguments / stage.widths)
         subgradient_changes = np.abs(new_subgradients - stage.slopes)
 
         # A kink has converged if x is on it, which means that |z| = width · |Δθ| is negligible, or if θ hardly changes.
-        # The tolerances depend on the machine epsilon.
         argument_scales = self.relaxation.typical_gap_changes(x, rounding_length_scales(x))
         is_on_kink = (
             stage.widths * subgradient_changes <= _ARGUMENT_TOLERANCE.at_precision(machine_epsilon) * argument_scales

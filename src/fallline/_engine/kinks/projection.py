@@ -29,8 +29,7 @@ def project_onto_kinks(relaxation: Relaxation, stage: SmoothingStage, tolerance:
     problem = relaxation.problem
     x = stage.x
 
-    # The mask has an entry for each argument of each kink. Elsewhere, active kinks are called "held", and arguments are
-    # called "gaps".
+    # The mask has an entry for each argument of each kink.
     is_active_argument = _find_held_kinks(relaxation, stage)
 
     # The kinks' equations are T z(x) = 0, for a constant matrix T and the vector z of all kinks' arguments.
@@ -102,8 +101,7 @@ def _solve_with_fixed_jacobian(
     for _ in range(_MAX_GAUSS_NEWTON_STEPS):
         scaled_residuals = row_scales * residuals(x)
         norm = np.linalg.norm(scaled_residuals)
-        has_improved = norm < best_norm
-        if not has_improved:
+        if not norm < best_norm:
             break
         best_x = x
         best_norm = float(norm)

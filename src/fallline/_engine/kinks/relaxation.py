@@ -173,7 +173,7 @@ def _trace_function_kinks(function: Function, problem: HostProblem, x: np.ndarra
     point_type = jax.ShapeDtypeStruct((function.n,), function.dtype)
     trace = _shared_trace(function.signature, data_types, point_type)
 
-    # Limit the memory by the total number of the kinks' arguments, which are also called gaps.
+    # Limit the memory by the total number of the kinks' arguments.
     blocks = [operation.block for operation in trace.program.kink_candidates.values()]
     if sum(block.num_kinks * block.gap_length for block in blocks) > _MAX_GAPS:
         return None
@@ -181,8 +181,7 @@ def _trace_function_kinks(function: Function, problem: HostProblem, x: np.ndarra
     # A hinge `where(a > b, p, q)` counts as a kink only if it is continuous. Its orientation is +1 if it then equals
     # max(p, q), and −1 if it equals min(p, q).
     orientations_by_hinge = _find_continuous_hinges(function, trace, problem, x) if trace.program.hinges else {}
-    continuous_hinges = frozenset(orientations_by_hinge)
-    relaxed_program = RelaxedProgram(trace, continuous_hinges)
+    relaxed_program = RelaxedProgram(trace, frozenset(orientations_by_hinge))
     if not relaxed_program.kinks:
         return None
     return _FunctionWithKinks(function, relaxed_program, orientations=tuple(orientations_by_hinge.values()))
@@ -214,7 +213,6 @@ def _sample_hinges(function: Compiled, trace: FlatTrace, problem: HostProblem, x
     hinges = [trace.program.kink_candidates[index] for index in trace.program.hinges]
     array_sizes = [hinge.block.num_kinks for hinge in hinges]
 
-    # Compile a function of x that returns a − b, p and q of all hinges in one long vector.
     compute_hinge_vectors = function.derive_function(
         output=_ProgramMethod(trace, name="hinge_differences"),
         problem=Parameters(function.data),
@@ -276,7 +274,9 @@ class Relaxation:
 
         Return None if there are no such kinks, or if the problem has a form that is not supported.
         """
-        if not Relaxation._supports(problem):
+        # The iterates could violate a constraint with `keep_feasible` if only its smoothed form were enforced.
+        takes_subsets = any(isinstance(f, Stacked) and f.variable_indices is not None for f in problem.functions)
+        if takes_subsets or problem.must_stay_feasible:
             return None
         if not any(map(_may_have_kinks, problem.unstacked_functions)):
             return None
@@ -291,15 +291,6 @@ class Relaxation:
             traced = [_trace_function_kinks(function, problem, x) for function in problem.unstacked_functions]
         functions_with_kinks = [function for function in traced if function is not None]
         return Relaxation(problem, functions_with_kinks, x) if functions_with_kinks else None
-
-    @staticmethod
-    def _supports(problem: HostProblem) -> bool:
-        """Return whether all functions of the problem take all variables, and no constraint has `keep_feasible`.
-
-        The iterates could violate a constraint with `keep_feasible` if only its smoothed form were enforced.
-        """
-        takes_subsets = (isinstance(f, Stacked) and f.variable_indices is not None for f in problem.functions)
-        return not (any(takes_subsets) or problem.must_stay_feasible)
 
     @property
     def has_hinges(self) -> bool:
@@ -328,8 +319,10 @@ class Relaxation:
         The copy shares its count of calls with the problem itself, and has no traced form for JAX.
         """
         problem = self.problem
-
-        smoothed_versions = self._smooth_functions(state)
+        smoothed_versions: dict[Function, Function] = {
+            part.function: self._relaxed_functions[part.function].with_data(part.program_parameters(part_state))
+            for part, part_state in self._split_state(state)
+        }
 
         # A shallow copy of a sum of squares would keep cached factorizations of the original residuals.
         original_objective = problem.objective
@@ -345,19 +338,8 @@ class Relaxation:
             function = _substitute_parts(problem.constraints.function, smoothed_versions)
             constraints = dataclasses.replace(problem.constraints, function=function)
 
-        # `traced` returns the JAX form of a problem, which the smoothed problem lacks.
         smoothed = dataclasses.replace(problem, objective=objective, constraints=constraints, traced=lambda: None)
         return smoothed if objective.function is original_objective.function else smoothed.with_objective(objective)
-
-    def _smooth_functions(self, state: RelaxationState) -> dict[Function, Function]:
-        """Return a dictionary from each function that has kinks to its smoothed form for this `state`."""
-        smoothed_by_original: dict[Function, Function] = {}
-        for function_with_kinks, own_state in self._split_state(state):
-            original = function_with_kinks.function
-            template = self._relaxed_functions[original]  # All states share this compiled code.
-            parameters = function_with_kinks.program_parameters(own_state)
-            smoothed_by_original[original] = template.with_data(parameters)
-        return smoothed_by_original
 
     def set_stiffness(self, relaxed_problem: HostProblem, state: RelaxationState) -> None:
         """Give a relaxed problem the stiffness of a state with the same slopes and penalties."""
@@ -391,8 +373,7 @@ class Relaxation:
     def gap_gradients(self, x: np.ndarray, state: RelaxationState, is_selected: np.ndarray) -> Matrix:
         """Return the Jacobian at `x` of the selected arguments of the kinks.
 
-        The argument z of a kink such as |z| is called its gap. The mask `is_selected` has an entry for each argument,
-        and the result has a row for each selected argument.
+        The mask `is_selected` has an entry for each argument, and the result has a row for each selected one.
 
         An argument may contain another kink, as in ||x| − 1|. `state` says how such a nested kink is smoothed. The
         last result is cached.
@@ -448,7 +429,6 @@ class Relaxation:
         offsets_by_function = np.split(all_offsets, self._part_ends)
         cotangents = self._lagrangian_cotangents(x, state, multipliers)
 
-        # Propagate the derivatives backward, from the outputs of each function to its kinks.
         weights = []
         for index, (function_with_kinks, own_state) in enumerate(self._split_state(state)):
             cotangent = cotangents[function_with_kinks.function]
@@ -507,8 +487,7 @@ class Relaxation:
                 linearized_outputs = _ProgramMethod(linearized_program, name="values")
                 return _Sum(output=linearized_outputs, parameters=function_with_kinks.program_parameters(own_state))
 
-        original_outputs = _ProgramMethod(function.signature, name="call")
-        return _Sum(output=original_outputs, parameters=function.data)
+        return _Sum(output=_ProgramMethod(function.signature, name="call"), parameters=function.data)
 
 
 def _substitute_parts(function: Function, substitutes: Mapping[Function, Function]) -> Function:

@@ -55,7 +55,6 @@ class SmoothingStage:
         """
         problem = relaxation.problem
 
-        # The argument z of a kink such as |z| is called its gap, and its subgradient is called its slope.
         arguments = relaxation.gaps(x)
         widths = width_factor * SmoothingStage._choose_widths(relaxation, x, arguments)
         penalties = _first_penalties(problem, x) / width_factor
@@ -82,7 +81,6 @@ class SmoothingStage:
         is_change_usable = typical_changes > _NEGLIGIBLE_FRACTION * widths
         narrow_widths = _CONCAVE_WIDTH * np.where(is_change_usable, typical_changes, widths)
 
-        # Also add a proximal term, whose weight is proportional to the objective's value.
         proximal_weight = _FIRST_PROXIMAL_COST * abs(problem.objective.value(x))
         return dataclasses.replace(stage, widths=narrow_widths, proximal_weight=proximal_weight)
 

@@ -30,8 +30,8 @@ _NUM_ALTERNATING_PROJECTIONS = 30  # iterations that remove what is left of the 
 class StationarityEquations:
     """The linear equations ∇L = 0 for the slopes of the entries `is_on_kink` and the multipliers of active rows.
 
-    `terms` are the derivatives of ∇L with respect to these slopes, as rows. The unknowns are scaled so that their
-    columns have about unit length; the entries of one kink share a scale, which keeps its set convex and round.
+    The unknowns are scaled so that their columns have about unit length. The entries of one kink share a scale, which
+    keeps its set convex and round.
     """
 
     def __init__(
@@ -171,8 +171,7 @@ class StationarityEquations:
         # Append a multiplier for the bounds of each variable. These start at 0, and are not returned.
         all_multipliers = np.pad(multipliers, (0, len(self.x)))
 
-        # The unknowns are the subgradients of the kinks at the point (`num_slopes` of them), followed by the active
-        # multipliers. The solver works on the unknowns times their scales, `unknown_scales`.
+        # The subgradients of the kinks at the point come first, and then the active multipliers.
         guess = np.concatenate([subgradients[self.is_on_kink], all_multipliers[self.is_active]])
         scaled_solution, is_solved = self._solve_scaled(self.unknown_scales * guess, residual, subgradient_error)
         solution = self._zero_tiny_multipliers(scaled_solution) / self.unknown_scales
@@ -188,8 +187,7 @@ class StationarityEquations:
     ) -> tuple[np.ndarray, bool]:
         """Solve A (u − start) + residual = 0 for the scaled unknowns u, each within its convex set.
 
-        A is `self.matrix`. The first `self.num_slopes` unknowns are subgradients, and the others are multipliers. Each
-        entry of u is an unknown times its entry of `self.unknown_scales`.
+        A is `self.matrix`. Each entry of u is an unknown times its entry of `self.unknown_scales`.
 
         Return u, and whether u is a solution.
         """

@@ -16,7 +16,7 @@ import numpy as np
 
 from ...core.results.status import Ending
 from ...core.running.stopping import StoppingRule
-from ..loop import IterationMonitor, Restart, Run, run_on_host
+from ..loop import IterationMonitor, Run, run_on_host
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from ..problem.problem import HostProblem
 from ..solver import DefaultSolver
@@ -50,7 +50,8 @@ class Search:
             self._findings.count_chain(self._findings.first)
         entry = solver.journal and solver.journal.open_next_entry(start, first_run, is_tentative=False, is_search=True)
         if entry and entry.restart:
-            entry.restart = _limit_steps(entry.restart, self._num_starts)
+            # In release 0.9.0, wide draws were further steps, which today's search does not have.
+            entry.restart = entry.restart._replace(num_rows=min(entry.restart.num_rows, self._num_starts))
         options = dataclasses.replace(solver.options, stop=_select_rules(solver.options.stop))
         run = run_on_host(
             "Multistart",
@@ -123,11 +124,6 @@ class Search:
             self._source.progress = int(state["starts/done"])
         else:
             self._source.restore_state(extract_section(state, "chains"), num_draws=int(state["starts/done"]))
-
-
-def _limit_steps(restart: Restart, max_steps: int) -> Restart:
-    """Return a restart point within the steps of today's search. In release 0.9.0, wide draws were further steps."""
-    return restart._replace(num_rows=min(restart.num_rows, max_steps))
 
 
 def _check_limits(monitor: IterationMonitor, check_interruption: Callable[[], None]) -> None:

@@ -57,8 +57,6 @@ def describe_hessian_mismatch(examination: Examination, kink_distance: float) ->
 def _measure_hessian_mismatch(examination: Examination, kink_distance: float) -> float:
     """Compare the Hessian's product with a random direction to a central difference of the gradient.
 
-    The step of the difference stays below half of `kink_distance`, the distance to the nearest kink.
-
     Return the norm of the mismatch, or 0 if rounding errors and higher derivatives explain the mismatch at some step.
     """
     hessian_norm = examination.hessian_norm

@@ -218,13 +218,6 @@ class ProductEvidence(Evidence):
             return Finding(Shape.UNKNOWN, f"{reason}; {advice}", obstacle="budget")
 
         # Any negative curvature is within the tolerance `zero_curvature`, or is a rounding error.
-        self._record_wording(spectrum)
-        _record_flat_directions(examination, spectrum)
-        return CurvatureSign.POSITIVE if spectrum.eigenvalue_lower_bound > 0 else CurvatureSign.FLAT
-
-    def _record_wording(self, spectrum: Spectrum) -> None:
-        """Store the wording that the final verdict will use."""
-        examination = self.examination
         confidence = 1 - examination.settings.limits.failure_probability
         probability = "" if spectrum.method == "dense" else f" with probability at least {confidence:g}"
         self.confidence_text = probability + examination.reason_suffix
@@ -232,6 +225,8 @@ class ProductEvidence(Evidence):
             f"no curvature is below −{examination.measurements.curvature_tolerance:.1e}{self.confidence_text}; "
             "higher derivatives decide along the flat directions"
         )
+        _record_flat_directions(examination, spectrum)
+        return CurvatureSign.POSITIVE if spectrum.eigenvalue_lower_bound > 0 else CurvatureSign.FLAT
 
     def _switch_to_unscaled_eigenvector(self, spectrum: Spectrum) -> None:
         """Replace `spectrum.direction` by the unscaled Hessian's lowest eigenvector, if that clearly curves down."""

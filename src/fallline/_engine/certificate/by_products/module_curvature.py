@@ -48,11 +48,8 @@ def certify_module(
 ) -> Certificate:
     """Certify the parameters of a large PyTorch module, by Lanczos' method with few vectors in memory.
 
-    An interrupt or the time limit makes the verdict inconclusive. The caller sets the certificate's `x`.
-
-    **Arguments:**
-    - `point`: the parameters to test, by name.
-    - `start_time`: the reading of `time.perf_counter` from which the time limit counts.
+    An interrupt or the time limit makes the verdict inconclusive. The caller sets the certificate's `x`. The limit
+    counts from `start_time`, a reading of `time.perf_counter`.
     """
     with limits.watching(start_time) as report_progress:
         evidence = _ModuleEvidence(problem, point, limits, int(random.integers(2**62)), report_progress)
