@@ -22,9 +22,8 @@ from .allowance import choose_max_work, limit_work
 from .certificate.budget import RunSummary
 from .certificate.examine import ExaminedPoint, certify_point
 from .certificate.limits import CertificateLimits
-from .certificate.measurements import Edge, Flatness
+from .certificate.measurements import Flatness
 from .certificate.rule import default_tolerance
-from .collapse import explain_failure_by_collapse
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .constrained.augmented_lagrangian import descend_under_constraints
 from .constrained.barrier_host import barrier_on_host
@@ -47,31 +46,36 @@ from .noisy_range import exclude_noisy_ranges
 from .nonsmooth_search import nonsmooth_search
 from .perturbations import random_direction
 from .plan import Algorithm, choose_plan, descends_by_differences
-from .problem.active_set import ActiveSetModel, variable_sizes_of
+from .problem.active_set import variable_sizes_of
 from .problem.differences import Numerical
 from .problem.domain_errors import probing
 from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.problem import HostProblem
 from .restarts import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, Restarts
-from .rounding import NEAR_UNDERFLOW
+from .solved import (
+    FINAL_TERMINATIONS,
+    Solved,
+    choose_attempt,
+    explain_collapse,
+    explain_underflow,
+    mark_if_infeasible,
+    match_status_to_certificate,
+)
 from .trust_region.host import trust_region_on_host
 from .wrong_units import WrongUnits, find_variables_in_wrong_units
 
-__all__ = ["DEFAULT_STEPS", "GIVEN_SOLVER_STEPS", "MIN_RELATIVE_DECREASE", "SHORT_RUN_STEPS", "DefaultSolver", "Solved"]
+__all__ = ["DEFAULT_STEPS", "GIVEN_SOLVER_STEPS", "MIN_RELATIVE_DECREASE", "SHORT_RUN_STEPS", "DefaultSolver"]
 
 GIVEN_SOLVER_STEPS = 1000  # the step limit of any other solver
-_SAME_VALUE_FRACTION = 0.01  # of a certificate's tolerance: 1e-8, or ten units of rounding in float32
 _MAX_ESCAPES = 10  # each one lowers the value; more mean a function without a minimum, or noise
 _FLOOR_STEPS = 50  # of a descent onto the floor of a valley, which begins close to it
 _ESCAPES_BEFORE_SEARCH = 2  # a run that stops again and again above a lower point is jammed on kinks
 _ESCAPE_NOISE = 1e-3  # random part of the step out of a saddle, which opens its other descent directions too
 _NEWTON_ALGORITHMS = {"trust-region", "filter-line-search"}  # those that can follow a descent, and form Hessians
-_MAX_PRODUCT_ERROR = 1e-2  # relative to the largest curvature; larger errors of differences can hide a saddle
 _SEARCH_STEPS_PER_VARIABLE = 200  # of BFGS across kinks, whose linear rate falls with the number of variables
 _FIRST_METHOD_STEPS = 500  # after which the plan's second algorithm takes over; the first needs a few dozen or fails
 _KKT_BYTES_PER_ENTRY = 48.0  # six copies of the dense matrix in float64, while it is factorized
 _ESCAPE_NOISE_FRACTIONS = 10.0 ** -np.arange(0, 12, 2)  # tried in turn, down to about the rounding of the step
-_FINAL_TERMINATIONS = (Ending.CONVERGED, Ending.INTERRUPTED, Ending.BUDGET)  # after which no other algorithm is tried
 _SEARCH_EXTRA_VARIABLES = 5  # are added to the number of variables, so that tiny problems get enough steps too
 _SEARCH_MIN_DECREASE = 1e-3  # of a certificate's tolerance: the relative decrease that makes such a search useful
 _HIGHS_INFEASIBLE = 2  # a status of `scipy.optimize.milp`
@@ -86,43 +90,6 @@ _METHODS: dict[Algorithm, tuple[str, HostMethod]] = {
     Algorithm.NEWTON_POLISH: ("TrustRegion", functools.partial(trust_region_on_host, has_descended=True)),
     Algorithm.NEWTON_FINISH: ("TrustRegion", finish_by_newton),
 }
-
-
-class Solved(NamedTuple):
-    """A run with the certificate of its end, and the model there, if they were computed.
-
-    `edge` has the escaping variables of an optimum at the edge of a range.
-    """
-
-    run: Run
-    certificate: Certificate | None = None
-    model: ActiveSetModel | None = None
-    edge: Edge | None = None
-
-    @property
-    def termination(self) -> Ending:
-        """Status of the run."""
-        return self.run.status.ending
-
-    @property
-    def passes_tests_of_minimum(self) -> bool:
-        """Whether the point has passed every test of a minimum that could be made, so that no restart would help."""
-        return self.certificate is not None and (self.certificate.is_minimum or self.certificate.obstacle == "corner")
-
-    @property
-    def is_flat_minimum(self) -> bool:
-        """Whether the run has converged at a point with flat directions, as a continuous symmetry has them."""
-        return (
-            self.termination is Ending.CONVERGED and self.certificate is not None and not self.passes_tests_of_minimum
-        )
-
-    def is_flat_minimum_with_value(self, value: float) -> bool:
-        """Whether this is a minimum with flat directions and with this value.
-
-        The images of such a minimum under a symmetry are different points, so only the value identifies them.
-        """
-        tolerance = _SAME_VALUE_FRACTION * (self.certificate.tolerance if self.certificate else 0)
-        return self.is_flat_minimum and abs(value - self.run.value) <= tolerance * max(abs(value), tolerance)
 
 
 class _Runaway(NamedTuple):
@@ -184,7 +151,7 @@ class DefaultSolver:
         remaining_steps = self.steps - solved.run.steps
         stopping_test_index = int(solved.run.status.test)
         has_met_user_rule = stopping_test_index != NO_STOPPING_RULE
-        is_converged_or_stopped = solved.termination in _FINAL_TERMINATIONS
+        is_converged_or_stopped = solved.termination in FINAL_TERMINATIONS
         if is_converged_or_stopped or remaining_steps <= 0 or has_met_user_rule:
             return solved
 
@@ -193,7 +160,7 @@ class DefaultSolver:
                 return solved
 
             retry = self.run_algorithm(run.start, remaining_steps, previous_run=solved.run, algorithm=algorithms[1])
-            return _choose_attempt(solved, self._certify_and_escape(retry), self.problem)
+            return choose_attempt(solved, self._certify_and_escape(retry), self.problem)
 
         if solved.termination is Ending.STEP_LIMIT:
             # No second algorithm can run, so the steps that were reserved for it go back to the first.
@@ -295,7 +262,7 @@ class DefaultSolver:
         """
         if not self.certifies:
             before_noise = self._solve_before_noise(Solved(run))
-            return Solved(_mark_if_infeasible(before_noise.run if before_noise else run, self.problem))
+            return Solved(mark_if_infeasible(before_noise.run if before_noise else run, self.problem))
         solved = Solved(run)
         examined = unexplained = runaway = None
         asymptote_reason = None
@@ -303,7 +270,7 @@ class DefaultSolver:
         may_search_kinks = not self.problem.route.descends_first
         for num_escapes in range(_MAX_ESCAPES + 1):
             if run.status.ending not in (Ending.CONVERGED, Ending.STEP_LIMIT):
-                return _explain_collapse(Solved(run), self.problem)
+                return explain_collapse(Solved(run), self.problem)
             with self.interruptible_after(run) as loop:
                 examined = self._examine(run)
             if loop.stop_reason:
@@ -357,8 +324,8 @@ class DefaultSolver:
         if unexplained and solved.certificate:
             changes = {"verdict": Verdict.INCONCLUSIVE, "reason": unexplained.reason, "obstacle": unexplained.obstacle}
             solved = Solved(solved.run, dataclasses.replace(solved.certificate, **changes), solved.model)
-        solved = _explain_underflow(_match_status_to_certificate(solved, self.problem), asymptote_reason)
-        return _explain_collapse(solved, self.problem)
+        solved = explain_underflow(match_status_to_certificate(solved, self.problem), asymptote_reason)
+        return explain_collapse(solved, self.problem)
 
     def _find_unexplained_flatness(
         self, solved: Solved, flatness: Flatness, probe_units: Callable[[], WrongUnits]
@@ -369,7 +336,7 @@ class DefaultSolver:
             return None
         if solved.passes_tests_of_minimum:
             return find_descent_behind_hinge(problem, run, flatness)
-        judged = _match_status_to_certificate(solved, problem)
+        judged = match_status_to_certificate(solved, problem)
         if not judged.is_flat_minimum:
             # Far in a tail, the derivatives may show a slope or a kink that no value confirms.
             has_obstacle = solved.certificate is not None and solved.certificate.obstacle not in (None, "kink")
@@ -394,7 +361,7 @@ class DefaultSolver:
         run = solved.run
         if not _has_converged_by_own_test(run):
             return None
-        has_failed = _match_status_to_certificate(solved, self.problem).termination is not Ending.CONVERGED
+        has_failed = match_status_to_certificate(solved, self.problem).termination is not Ending.CONVERGED
         if solved.edge is not None and not has_failed:
             return None
         bounded = exclude_noisy_ranges(self.problem, run, has_failed=has_failed)
@@ -500,31 +467,6 @@ class DefaultSolver:
         return problem.clip_to_bounds(lower_point)
 
 
-def _choose_attempt(first: Solved, second: Solved, problem: HostProblem) -> Solved:
-    """Choose between a failed attempt and that of a second algorithm, which has begun again at the initial point.
-
-    1. If the second has failed too, keep the first.
-    2. If the second has converged, or the first has diverged, take the second.
-    3. Otherwise the user or a budget has stopped the second. Return its status with the better of the two points: the
-       less infeasible one or, if both are feasible, the lower one.
-    """
-    has_second_failed = second.termination not in _FINAL_TERMINATIONS
-    if has_second_failed:
-        return first
-    if second.termination is Ending.CONVERGED or first.termination is Ending.DIVERGED:
-        return second
-    tolerance = default_tolerance(problem.machine_epsilon)
-
-    def rank(run: Run) -> tuple[float, float]:
-        infeasibility = 0.0 if problem.constraints is None else problem.infeasibility(run.x)
-        return max(infeasibility, tolerance), run.value
-
-    if rank(first.run) < rank(second.run):
-        status = dataclasses.replace(second.run.status, cause="the point is the end of the first algorithm")
-        return Solved(first.run._replace(status=status, history=second.run.history))
-    return second
-
-
 def _may_gain_from_newton(run: Run, certificate: Certificate, problem: HostProblem) -> bool:
     """Return whether a run has saved Hessians, and has ended at a point that more of them may resolve.
 
@@ -567,88 +509,6 @@ def _has_empty_polyhedron(problem: HostProblem, x: np.ndarray) -> bool:
 
     rows = LinearConstraint(constraints.function.jacobian(x), constraints.lower_limits, constraints.upper_limits)  # pyright: ignore[reportArgumentType]
     return milp(np.zeros(len(x)), constraints=rows, bounds=(problem.lower, problem.upper)).status == _HIGHS_INFEASIBLE
-
-
-def _began_feasible(run: Run, problem: HostProblem) -> bool:
-    """Whether the initial point meets the constraints exactly, which shows that the problem is not infeasible."""
-    assert problem.constraints is not None
-    return run.start is not None and not problem.constraints.excess(run.start).any()
-
-
-def _mark_if_infeasible(run: Run, problem: HostProblem) -> Run:
-    """Return a run without a certificate, which has not converged if it violates the constraints."""
-    if problem.constraints is None or run.status.ending is not Ending.CONVERGED:
-        return run
-    if problem.infeasibility(run.x) <= default_tolerance(problem.machine_epsilon):
-        return run
-    ending = Ending.UNCERTIFIED if _began_feasible(run, problem) else Ending.INFEASIBLE
-    status = dataclasses.replace(run.status, code=np.int32(ending), cause="the last point violates the constraints")
-    return run._replace(status=status)
-
-
-def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved:
-    """Return the result with a status that agrees with its certificate.
-
-    The first case that applies decides:
-    - Converged: the certificate proves a minimum. It also suffices that the algorithm has converged at a second-order
-      stationary point, near which no lower point is known, or that the point is an optimum at the edge of a range.
-    - Infeasible: the final point violates the constraints, and the run did not begin at a feasible point.
-    - Uncertified: the algorithm claims convergence, but the certificate does not confirm it.
-    """
-    certificate = solved.certificate
-    if certificate is None:
-        return solved
-    status = solved.run.status
-
-    # Hessian–vector products may come from finite differences, whose error could hide a saddle.
-    largest_eigenvalue = certificate.largest or 0
-    has_accurate_hessian = certificate.product_error <= _MAX_PRODUCT_ERROR * largest_eigenvalue
-
-    has_descent_step = certificate.step is not None
-    looks_like_minimum = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY and not has_descent_step
-    has_arrived = status.ending is Ending.CONVERGED or solved.edge is not None
-    is_flat_minimum = looks_like_minimum and has_accurate_hessian and has_arrived
-    is_infeasible = (certificate.infeasibility or 0) > certificate.tolerance
-
-    ending = status.ending
-    cause = status.cause
-    if solved.passes_tests_of_minimum or is_flat_minimum:
-        ending = Ending.CONVERGED
-    elif is_infeasible and not _began_feasible(solved.run, problem):
-        ending = Ending.INFEASIBLE
-        cause = certificate.reason
-    elif ending is Ending.CONVERGED:
-        ending = Ending.UNCERTIFIED
-        cause = certificate.reason
-        if looks_like_minimum:
-            cause += "; but finite differences are too inexact here to rule out a saddle"
-
-    new_status = dataclasses.replace(status, code=np.int32(ending), cause=cause)
-    return solved._replace(run=solved.run._replace(status=new_status))
-
-
-def _explain_collapse(solved: Solved, problem: HostProblem) -> Solved:
-    """Return a result whose failure is explained by a collapse if there is one, since other reasons would mislead."""
-    run = solved.run
-    has_diverged_without_cause = solved.termination is Ending.DIVERGED and not run.status.cause
-    if run.start is None or not (solved.termination is Ending.UNCERTIFIED or has_diverged_without_cause):
-        return solved
-    reason = explain_failure_by_collapse(problem, run.start, run.x, run.first_value)
-    return _blame_asymptote(solved, reason) if reason else solved
-
-
-def _explain_underflow(solved: Solved, asymptote_reason: str | None) -> Solved:
-    """Return a failure with the reason of an asymptote that it has followed into underflow, which mimics a kink."""
-    has_underflowed = solved.termination is Ending.UNCERTIFIED and abs(solved.run.value) <= NEAR_UNDERFLOW
-    return _blame_asymptote(solved, asymptote_reason) if has_underflowed and asymptote_reason else solved
-
-
-def _blame_asymptote(solved: Solved, reason: str) -> Solved:
-    """Return a failure whose status and certificate name an asymptote, with this `reason`."""
-    run = solved.run
-    status = dataclasses.replace(run.status, cause=reason)
-    certificate = solved.certificate and dataclasses.replace(solved.certificate, reason=reason, obstacle="asymptote")
-    return solved._replace(run=run._replace(status=status), certificate=certificate)
 
 
 def _has_converged_by_own_test(run: Run) -> bool:

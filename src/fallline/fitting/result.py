@@ -20,7 +20,8 @@ from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.conversion import real_vector
 from .._engine.problem.matrices import dense
 from .._engine.problem.problem import HostProblem
-from .._engine.solver import DefaultSolver, Solved
+from .._engine.solved import Solved
+from .._engine.solver import DefaultSolver
 from ..core.errors import InputError, check_choice
 from ..core.results._outcome import escape_unprintable
 from ..core.results._proof import Proof

@@ -11,7 +11,8 @@ from .._engine.certificate.examine import is_factorized_minimum
 from .._engine.loop import Run, RunOptions
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import ProblemSpec
-from .._engine.solver import DEFAULT_STEPS, MIN_RELATIVE_DECREASE, DefaultSolver, Solved
+from .._engine.solved import Solved
+from .._engine.solver import DEFAULT_STEPS, MIN_RELATIVE_DECREASE, DefaultSolver
 from ..core.errors import InputError
 from ..core.objectives.residuals import Residuals
 from ..core.results.status import Ending

@@ -15,7 +15,8 @@ from .._engine.loop import HostState, Run
 from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.differences import Numerical
 from .._engine.problem.problem import HostProblem
-from .._engine.solver import DefaultSolver, Solved
+from .._engine.solved import Solved
+from .._engine.solver import DefaultSolver
 from .._engine.whole_call import RoundedPoint
 from ..core.algorithms.solver import State
 from ..core.models._torch_call import TorchCall

@@ -12,7 +12,8 @@ from ...core.running.progress import compile_clock
 from ..certificate.rule import default_tolerance
 from ..loop import Run, metric_names_of
 from ..multistart import list_minima
-from ..solver import DefaultSolver, Solved
+from ..solved import Solved
+from ..solver import DefaultSolver
 
 __all__ = ["Incumbent"]
 

@@ -11,7 +11,8 @@ from ...core.results.certificate import Certificate, Verdict
 from ...core.results.status import NO_STOPPING_RULE, Ending
 from ..certificate.rule import default_tolerance
 from ..certificate.verdict import PROVED_LOWEST
-from ..solver import DefaultSolver, Solved
+from ..solved import Solved
+from ..solver import DefaultSolver
 
 __all__ = ["conclude_run"]
 

@@ -25,7 +25,8 @@ from ...core.running.progress import ProgressBar, deferring_interrupts
 from ...core.tracing._expression_graph import Untranslatable
 from ..multistart import MAX_MINIMA
 from ..problem.problem import HostProblem
-from ..solver import DefaultSolver, Solved
+from ..solved import Solved
+from ..solver import DefaultSolver
 from .forms import BatchEvaluator, is_compiled, make_interval_bounder
 from .incumbent import Incumbent
 from .outcome import conclude_run

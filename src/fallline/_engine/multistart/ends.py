@@ -15,7 +15,7 @@ from ..loop import Run, metric_names_of
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from ..problem.active_set import variable_sizes_of
 from ..problem.problem import HostProblem
-from ..solver import Solved
+from ..solved import Solved
 from ..trust_region.step import Box
 
 __all__ = [

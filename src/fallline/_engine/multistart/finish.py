@@ -10,7 +10,8 @@ from ...core.results.status import Ending
 from ...core.running._job import current_stop_reason
 from ..account import count_work
 from ..problem.active_set import variable_sizes_of
-from ..solver import SHORT_RUN_STEPS, DefaultSolver, Solved
+from ..solved import Solved
+from ..solver import SHORT_RUN_STEPS, DefaultSolver
 from .ends import STOPPED, End, EndKind, end_of_solution
 from .findings import Findings
 from .first_run import FirstRun

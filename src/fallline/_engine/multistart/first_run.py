@@ -11,7 +11,8 @@ from ..loop import Pause, Run
 from ..perturbations import random_direction
 from ..problem.active_set import variable_sizes_of
 from ..problem.problem import HostProblem
-from ..solver import SHORT_RUN_STEPS, DefaultSolver, Solved
+from ..solved import Solved
+from ..solver import SHORT_RUN_STEPS, DefaultSolver
 from .ends import STOPPED, end_of_solution, value_tolerance
 
 __all__ = ["FirstRun"]

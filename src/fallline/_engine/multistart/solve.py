@@ -18,7 +18,8 @@ from ...core.running._job import current_team
 from ..account import count_work, logging_stage
 from ..loop import Run, metric_names_of
 from ..problem.problem import HostProblem
-from ..solver import MIN_RELATIVE_DECREASE, DefaultSolver, Solved
+from ..solved import Solved
+from ..solver import MIN_RELATIVE_DECREASE, DefaultSolver
 from .chains import Chains
 from .ends import STOPPED, End
 from .findings import Findings

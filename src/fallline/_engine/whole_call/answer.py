@@ -13,7 +13,8 @@ from ...core.results.certificate import Certificate, Verdict
 from ...core.results.status import Ending, Status
 from ..loop import Run
 from ..problem.passes import PassFunction
-from ..solver import DefaultSolver, Solved
+from ..solved import Solved
+from ..solver import DefaultSolver
 
 __all__ = ["Answer", "RoundedPoint", "continue_run", "withdraw_success"]
 

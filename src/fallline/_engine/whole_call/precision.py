@@ -25,7 +25,8 @@ from ..problem.problem import HostProblem
 from ..problem.specification import ProblemSpec
 from ..problem.widening import can_widen, widen_problem
 from ..settling import CONVERGENCE_WINDOW
-from ..solver import SHORT_RUN_STEPS, DefaultSolver, Solved
+from ..solved import Solved
+from ..solver import SHORT_RUN_STEPS, DefaultSolver
 from .answer import Answer, continue_run
 from .rounding import choose_after_rounding, name_precision_if_doubtful
 from .rows import solve_on_all_rows

@@ -15,7 +15,7 @@ from ..._engine.problem.active_set import ActiveSetModel
 from ..._engine.problem.matrices import dense
 from ..._engine.problem.objectives import Loss, Squares
 from ..._engine.problem.problem import HostProblem
-from ..._engine.solver import Solved
+from ..._engine.solved import Solved
 from ...core.arrays.inputs import detached
 from ...core.errors import InputError, check_choice
 from ...core.objectives.fit_data import whitening_matrix

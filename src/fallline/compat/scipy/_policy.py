@@ -10,7 +10,8 @@ import math
 import numpy as np
 from scipy.optimize import OptimizeResult
 
-from ..._engine.solver import MIN_RELATIVE_DECREASE, Solved
+from ..._engine.solved import Solved
+from ..._engine.solver import MIN_RELATIVE_DECREASE
 from ...core.errors import InputError
 from ...core.results.certificate import Verdict
 from ...core.results.status import Ending

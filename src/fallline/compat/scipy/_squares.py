@@ -13,7 +13,8 @@ from ..._engine.problem.functions import MAX_DENSE_VARIABLES
 from ..._engine.problem.matrices import dense
 from ..._engine.problem.objectives import Squares
 from ..._engine.problem.problem import HostProblem
-from ..._engine.solver import MIN_RELATIVE_DECREASE, DefaultSolver, Solved
+from ..._engine.solved import Solved
+from ..._engine.solver import MIN_RELATIVE_DECREASE, DefaultSolver
 from ...core.results.status import Ending
 from ._errors import is_from_user
 from ._gauss_newton_check import passes_for_minimum

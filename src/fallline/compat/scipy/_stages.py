@@ -21,7 +21,8 @@ from ..._engine.problem.active_set import ActiveSetModel
 from ..._engine.problem.differences import Numerical
 from ..._engine.problem.objectives import Scalar
 from ..._engine.problem.problem import HostProblem
-from ..._engine.solver import DEFAULT_STEPS, MIN_RELATIVE_DECREASE, DefaultSolver, Solved
+from ..._engine.solved import Solved
+from ..._engine.solver import DEFAULT_STEPS, MIN_RELATIVE_DECREASE, DefaultSolver
 from ...core.arrays.inputs import detached
 from ...core.errors import InputError, check_count, check_nonnegative
 from ...core.objectives.constraint_forms import list_named_constraints

@@ -20,7 +20,8 @@ from ..._engine.problem.conversion import robust_loss
 from ..._engine.problem.matrices import scaled
 from ..._engine.problem.objectives import Loss, Squares
 from ..._engine.problem.problem import HostProblem
-from ..._engine.solver import DEFAULT_STEPS, DefaultSolver, Solved
+from ..._engine.solved import Solved
+from ..._engine.solver import DEFAULT_STEPS, DefaultSolver
 from ...core.errors import InputError, check_choice, check_count, check_positive
 from ...core.objectives.losses import LOSSES
 from ...core.results.certificate import Certificate
