@@ -112,6 +112,32 @@ def test_a_few_held_out_rows_do_not_deny_a_network_its_success(torch):
     assert train(mean_square, model, [(inputs, inputs[:, :1])], fed_avg(0.03), rounds=10, held_out=0.02).success
 
 
+def test_a_slight_gain_on_a_few_held_out_rows_is_no_success(torch):
+    torch.manual_seed(5)
+    inputs, noise = torch.randn(40, 5), torch.randn(40, 1)
+    model = torch.nn.Sequential(torch.nn.Linear(5, 32), torch.nn.ReLU(), torch.nn.Linear(32, 1))
+    fit = train(mean_square, model, [(inputs[i::2], noise[i::2]) for i in range(2)], fed_avg(0.05), rounds=10)
+    assert fit.mean_loss < fit.baseline and not fit.success
+
+
+@pytest.mark.parametrize(("width", "reason"), [(2, "chance"), (64, "memorize")])
+def test_a_network_that_fits_noise_in_loaders_is_no_success(width, reason, torch):
+    rng = np.random.default_rng(0)
+    inputs, noise = rng.standard_normal((200, 10), np.float32), rng.standard_normal(200, np.float32)
+    model = [0.3 * rng.standard_normal(shape, np.float32) for shape in [(10, width), (width, 1), (1,)]]
+
+    def loss(w, batch):
+        return ((jax.nn.relu(batch[0] @ w[0]) @ w[1] + w[2])[:, 0] - batch[1]) ** 2
+
+    def run(targets, **options):
+        loader = torch.utils.data.DataLoader(list(zip(inputs, targets, strict=True)), 50)
+        return train(loss, model, [loader], fed_avg(0.05), rounds=40, **options)
+
+    assert reason in run(noise).shortfalls[0]
+    new_inputs = rng.standard_normal((50, 10), np.float32)
+    assert run(inputs[:, 0], held_out=[[new_inputs, new_inputs[:, 0]]] if reason == "memorize" else None).success
+
+
 def test_held_out_rows_may_have_more_bits_than_the_training_rows(torch):
     inputs = np.random.default_rng(0).standard_normal((64, 3))
     targets = inputs[:, :1]

@@ -57,7 +57,8 @@ _MIN_ROWS_PER_CLASS = 10
 _OVERFITTING_CONFIDENCE = 0.975  # of a paired t-test over the clients: two standard errors if they are many
 
 _GAIN_CONFIDENCE = 0.99  # of the F-test against a constant prediction, which noise then passes once in a hundred runs
-MIN_HELD_OUT_ROWS = 20  # Fewer can hide even a large gain, so the training rows decide.
+_NETWORK_FREEDOM = 3  # A network also chooses its features, so on noise it gains up to so many times its count.
+MIN_HELD_OUT_ROWS = 20  # Fewer can hide even a large gain, so the training rows must help to decide.
 
 # Squared deviations have a mean of at most so many standard deviations, unless the tails are lighter than uniform ones.
 # The rest of a larger mean is an additive constant, as a log likelihood has one.
@@ -65,36 +66,40 @@ _MAX_MEAN_IN_SPREADS = 1.5
 
 
 class Gain(NamedTuple):
-    """A model's `loss` and that of a `constant` prediction, as means over so many `rows`."""
+    """A model's `loss` and that of a `constant` prediction, as means over so many `rows`.
+
+    If the two are measured on different rows, they may differ by a further `margin` through chance.
+    """
 
     loss: float
     constant: float
     rows: float
+    margin: float = 0.0
 
     @staticmethod
     def on_held_out_rows(losses: np.ndarray, constant_losses: np.ndarray, sizes: Sequence[int]) -> Gain | None:
-        """Pool the clients' losses, which are means over `sizes` rows. Return None if too few rows have both."""
+        """Pool the clients' losses, which are means over `sizes` rows. Return None if no row has both."""
         rows = np.where(np.isnan(losses) | np.isnan(constant_losses), 0, sizes)
-        if rows.sum() < MIN_HELD_OUT_ROWS:
+        if not rows.any():
             return None
         loss, constant = (np.average(a[rows > 0], weights=rows[rows > 0]) for a in (losses, constant_losses))
 
         # More rows would expose the error of the constant, which is fitted to a sample.
         return Gain(float(loss), float(constant), min(rows.sum(), MAX_FITTED_ROWS))
 
-    def exceeds_chance(self, parameters: int, spread: float, *, has_classes: bool) -> bool:
+    def exceeds_chance(self, parameters: float, spread: float, *, has_classes: bool) -> bool:
         """Apply the F-test of least squares to a model whose `parameters` were fitted to these rows.
 
         `spread` is the standard deviation of the constant prediction's losses over the rows, or NaN.
         """
         if self.constant <= 0:  # The loss has an arbitrary offset, so a fraction of it says nothing.
-            return self.loss < self.constant
+            return self.loss + self.margin < self.constant
         rows = self.rows
         if has_classes:  # Chance lowers a cross-entropy by 1 / (2 rows) for each parameter, also if a class is rare.
             rows = max(rows * min(2 * self.constant, 1), 2 * parameters)
         chance_fraction = betaincinv(parameters / 2, (rows - parameters) / 2, _GAIN_CONFIDENCE)
         scale = self.constant if has_classes else np.fmin(self.constant, _MAX_MEAN_IN_SPREADS * spread)
-        return self.constant - self.loss > chance_fraction * scale
+        return self.constant - self.loss > chance_fraction * scale + self.margin
 
 
 @jit_run_once
@@ -114,6 +119,7 @@ def find_failure_reasons(
     is_personal: bool,
     constant: ConstantModel | None,
     held_out: Gain | None,
+    loader_rows: float | None,
 ) -> tuple[str, ...]:
     """Check whether the training has worked, by the training loss of the final model z.
 
@@ -125,6 +131,7 @@ def find_failure_reasons(
     - `is_personal`: whether z is a stack with a model for each client.
     - `constant`: the best constant prediction, if it is known.
     - `held_out`: the gain over that prediction on the held-out rows, if there are any.
+    - `loader_rows`: the number of rows of the clients' loaders, of which the problem has a sample; None for arrays.
 
     Return a tuple with one sentence that explains the failure, or an empty tuple if the training has worked.
     """
@@ -168,8 +175,12 @@ def find_failure_reasons(
     training = Gain(final_value, trivial_value, count_effective_rows(np.asarray(problem.weights), np.asarray(sizes)))
     shapes = [array.shape for array in jax.tree.leaves(setup.start)]
     copies = len(sizes) if is_personal else 1
+    if loader_rows:  # The rows beyond the sample take up their share of the parameters.
+        copies *= min(np.sum(sizes) / loader_rows, 1)
     has_classes = has_class_targets(sample.pooled_batch.rows)
-    return explain_chance_gain(training, held_out, shapes, copies, constant.spread, has_classes=has_classes)
+    return explain_chance_gain(
+        training, held_out, shapes, copies, constant.spread, has_classes=has_classes, has_loaders=bool(loader_rows)
+    )
 
 
 def count_effective_rows(weights: np.ndarray, sizes: np.ndarray) -> float:
@@ -181,28 +192,38 @@ def explain_chance_gain(
     training: Gain | None,
     held_out: Gain | None,
     shapes: Sequence[Sequence[int]],
-    copies: int,
+    copies: float,
     spread: float,
     *,
     has_classes: bool,
+    has_loaders: bool = False,
 ) -> tuple[str, ...]:
     """Return a sentence if neither the training rows nor the held-out rows show a gain beyond chance.
 
-    The run has trained so many `copies` of a model with arrays of these `shapes`. One gain may be unknown.
+    The run has trained so many `copies` of a model with arrays of these `shapes`. One gain may be unknown. Only
+    a run that `has_loaders` lacks held-out rows without the user's choice, and then fails if it could memorize.
     """
     # No fixed prediction gains more on new rows than the best multiple of it, which is a fit of one parameter.
     if held_out is not None and held_out.exceeds_chance(1, spread, has_classes=has_classes):
         return ()
 
     # The count says what a model gains on noise only for one layer with two rows for each parameter. Any other model
-    # must show its gain on held-out rows. If there are none, only the chance of one parameter can be ruled out.
-    parameters = copies * sum(map(math.prod, shapes))
+    # must show its gain on held-out rows. Without any, loaders go by the count, and arrays by one parameter.
     has_one_layer = sum(len(shape) > 1 for shape in shapes) <= 1
-    is_count_valid = has_one_layer and training is not None and 2 * parameters <= training.rows
+    parameters = max(copies * sum(map(math.prod, shapes)) * (1 if has_one_layer else _NETWORK_FREEDOM), 1)
+    may_memorize = training is None or 2 * parameters > training.rows
+    is_count_valid = has_one_layer and not may_memorize
     if held_out is not None and not is_count_valid:
         name, gain = "held-out", held_out
+
+        # A few rows need only the gain that would convince on more, if the training rows agree.
+        relaxed = held_out._replace(rows=max(held_out.rows, MIN_HELD_OUT_ROWS))
+        if all(g is None or g.exceeds_chance(1, spread, has_classes=has_classes) for g in (relaxed, training)):
+            return ()
+    elif may_memorize and has_loaders:
+        return ("the model has enough parameters to memorize its rows, and none were held out: pass held_out",)
     elif training is None or training.exceeds_chance(
-        parameters if is_count_valid else 1, spread, has_classes=has_classes
+        parameters if is_count_valid or has_loaders else 1, spread, has_classes=has_classes
     ):
         return ()
     else:

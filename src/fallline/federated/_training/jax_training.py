@@ -108,7 +108,7 @@ def train_in_jax(
     test_sizes = [count_examples(rows) for rows in data.testing]
     held_out = Gain.on_held_out_rows(evaluation.final_losses, evaluation.constant_losses, test_sizes)
     failure_reasons = _find_failure_reasons(
-        plan, answer_in_solver_variables, status, constant, held_out, is_evaluated=is_evaluated
+        plan, data, answer_in_solver_variables, status, constant, held_out, is_evaluated=is_evaluated
     )
 
     data_warnings = ()
@@ -329,6 +329,7 @@ def _fit_baseline(plan: _Plan, run: Solution, answer: Answer, user_model: UserMo
 
 def _find_failure_reasons(
     plan: _Plan,
+    data: ClientData,
     answer: Answer,
     status: Status,
     constant: ConstantModel | None,
@@ -343,8 +344,15 @@ def _find_failure_reasons(
         return explain_unfinished_descent(plan.solver, plan.conditioning.problem, answer.state)
     is_personal = answer.personal is not None
     models = answer.personal if is_personal else answer.common
+    loader_rows = data.loaders.total_rows if data.loaders else None
     return find_failure_reasons(
-        plan.conditioning, models, plan.sample, is_personal=is_personal, constant=constant, held_out=held_out
+        plan.conditioning,
+        models,
+        plan.sample,
+        is_personal=is_personal,
+        constant=constant,
+        held_out=held_out,
+        loader_rows=loader_rows,
     )
 
 

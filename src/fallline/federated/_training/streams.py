@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from pathlib import Path
@@ -119,7 +120,9 @@ class Loaders(Iterator[PyTree]):
         largest_batch_size = max(count_examples(batch) for batches in batch_lists_by_client for batch in batches)
         self.max_batch_size = largest_batch_size
         self.sample = [_concatenate(batches) for batches in batch_lists_by_client]
-        self._batch_sizes = [count_examples(batches[0]) for batches in batch_lists_by_client]
+        batch_sizes = [count_examples(batches[0]) for batches in batch_lists_by_client]
+        self._sizes = list(map(_count_rows, clients, batch_sizes))
+        self.total_rows = sum(self._sizes) if all(self._sizes) else math.inf
 
         # If `train` chooses settings from the sample, a resumed run needs the same one, although loaders shuffle anew.
         has_tunable_settings = bool(getattr(method, "tunable", ""))
@@ -153,9 +156,8 @@ class Loaders(Iterator[PyTree]):
         """
         if not (isinstance(weights, str) and weights == "size"):
             return weights, ()
-        sizes = [_count_rows(loader, size) for loader, size in zip(self.loaders, self._batch_sizes, strict=True)]
-        if all(sizes):
-            return sizes, ()
+        if all(self._sizes):
+            return self._sizes, ()
         if not is_default:
             raise InputError("weights", got='"size"', expected="a number for each client, since a loader has no length")
         return "equal", ("all clients have the same weight, since a loader has no length",)
