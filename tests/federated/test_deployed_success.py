@@ -2,13 +2,14 @@
 
 import json
 
+import jax
 import numpy as np
 import optax
 import pytest
 
 from fallline import InputError
 from fallline import distributed as fd
-from fallline.federated import fed_avg
+from fallline.federated import fed_avg, fed_zo
 from fallline.federated._deployment.agreement import Agreement, NodeMessage
 from fallline.federated._deployment.node import handle_message
 from fallline.federated._deployment.server import Server
@@ -21,19 +22,20 @@ NOISE = 5 + RNG.standard_normal(200, np.float32)
 LABELS = np.arange(200) // 100  # Each of two nodes has one class.
 
 
-def run(loss, model, inputs, targets, held_out=0.2, method=None, wrap=tuple):
+def run(loss, model, inputs, targets, held_out=0.2, method=None, wrap=tuple, nodes=2):
     """Return the result, an answer to each kind of message, and the server."""
     agreement = Agreement(method or fed_avg(0.1, local_steps=5), loss, model, 4, 50, held_out, None, 0, evaluate=True)
-    data = [wrap((inputs[:100], targets[:100])), wrap((inputs[100:], targets[100:]))]
-    storages = [{}, {}]
+    data = [wrap(rows) for rows in zip(np.split(inputs, nodes), np.split(targets, nodes), strict=True)]
+    storages = [{} for _ in data]
     answers = {}
 
     def deliver(messages):
+        json.dumps([message.header for message in messages.values()])
         replies = {i: handle_message(agreement, data[i], message, storages[i], id) for i, message in messages.items()}
         answers.update({messages[i].header["kind"]: json.loads(json.dumps(r.header)) for i, r in replies.items()})
         return replies
 
-    server = Server(agreement, range(2), deliver, print)
+    server = Server(agreement, range(nodes), deliver, print)
     return server.train(None), answers, server
 
 
@@ -90,6 +92,7 @@ def test_a_loss_may_refuse_constant_inputs():
         return loss(model, batch)
 
     assert run(checked_loss, model, X, NOISE + 2 * X[:, 0])[0].success
+    assert not run(checked_loss, model, X, NOISE)[0].success
 
 
 def test_a_loss_without_targets_needs_no_gain_on_a_constant():
@@ -104,3 +107,62 @@ def test_a_private_node_tells_nothing_about_a_constant():
     assert set(answers["end"]) == {"loss", "is_personal", "has_loader"} and "constant" not in answers
     with pytest.raises(InputError, match="secret"):
         server.send_to_clients(NodeMessage({"kind": "constant"}))
+
+
+@pytest.mark.parametrize("library", ["jax", "torch"])
+@pytest.mark.parametrize("is_held_out", [True, False])
+def test_a_node_tells_nothing_about_a_constant_on_few_rows(library, is_held_out):
+    loss, model = linear(library, 1, squares, squares)
+    fit, answers, server = run(loss, model, X[:100], NOISE[:100], nodes=20)
+    assert "constant" not in answers and not {"constant", "spread", "sample_loss"} & set(answers["end"])
+    assert not fit.success and "no node has measured" in fit.shortfalls[0]
+
+    request = NodeMessage.pack(server.state.x, kind="constant", candidate=0, is_held_out=is_held_out)
+    with pytest.raises(InputError, match="secret"):
+        server.send_to_clients(request)
+
+
+def test_small_nodes_expose_a_network_that_memorizes():
+    loss, _ = linear("torch", 1, squares, squares)
+    nn = pytest.importorskip("torch").nn
+    model = nn.Sequential(nn.Linear(40, 32), nn.ReLU(), nn.Linear(32, 1))
+    inputs = np.random.default_rng(1).standard_normal((200, 40), np.float32)
+    method = fed_avg(0.05, local_steps=10)
+    fit, answers, _ = run(loss, model, inputs, NOISE - 5, method=method, nodes=5)
+    assert answers["end"]["rows"] == 32  # the training rows, since only 8 are held out
+    assert not fit.success and "held-out" in fit.shortfalls[0]
+    assert run(loss, model, inputs, inputs[:, :3].sum(1), method=method, nodes=5)[0].success
+
+
+def test_the_deviation_leaves_out_no_single_row():
+    def spread(targets):
+        loss, model = linear("jax", 1, squares, squares)
+        _, _, server = run(loss, model, X[:101], targets, held_out=0, nodes=1)
+        return server.send_to_clients(NodeMessage.pack([model], kind="constant", candidate=0))[0].header["spread"]
+
+    assert spread(NOISE[:101]) == pytest.approx(np.std(NOISE[:101] ** 2), rel=1e-5)
+
+
+def test_noise_is_no_success_for_a_loss_without_a_derivative():
+    def loss(weights, batch):
+        def in_numpy(w, inputs, targets):
+            return np.float32(squares(np.asarray(inputs) @ np.asarray(w)[1:] + np.asarray(w)[0], np.asarray(targets)))
+
+        return jax.pure_callback(
+            in_numpy, jax.ShapeDtypeStruct(batch[1].shape, np.float32), weights, *batch, vmap_method="sequential"
+        )
+
+    model = np.zeros((4, 1), np.float32)
+    fit, _, _ = run(loss, model, X, NOISE, method=fed_zo(0.1, local_steps=20))
+    assert not fit.success and "chance" in fit.shortfalls[0]
+    assert run(loss, model, X, NOISE + 3 * X[:, 0], method=fed_zo(0.1, local_steps=20))[0].success
+
+
+def test_noise_is_no_success_after_a_short_run_of_a_large_model():
+    loss, _ = linear("torch", 1, squares, squares)
+    nn = pytest.importorskip("torch").nn
+    model = nn.Sequential(nn.Linear(3, 1024), nn.ReLU(), nn.Linear(1024, 1024), nn.ReLU(), nn.Linear(1024, 1))
+    method = fed_avg(0.002, local_steps=5)
+    fit, _, _ = run(loss, model, X, NOISE, method=method)
+    assert not fit.success and "chance" in fit.shortfalls[0]
+    assert run(loss, model, X, NOISE + 3 * X[:, 0], method=method)[0].success

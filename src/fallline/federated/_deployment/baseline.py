@@ -3,13 +3,16 @@
 The constant is fitted as in `_training/constant_fit.py`, but to inputs of 1, since no party knows the mean input. Each
 node first fits a constant of its own to the very rows that test the model. No common constant is better on these rows,
 so most runs need nothing more. Otherwise the server fits the common constant from the nodes' gradients.
+
+A node that cannot fit a constant reports the model's best loss with the input of one row in all rows.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 import jax
@@ -32,9 +35,15 @@ from .._training.constant_fit import (
 from .agreement import Agreement, NodeMessage
 from .messenger import Messenger
 from .replies import as_number
-from .site import Site
+from .site import MIN_REPORTED_ROWS, Site
 
 _ROUNDING = 1e-5  # Losses that differ by a smaller fraction are equal in float32.
+_TRIED_INPUTS = 8  # The best of so many predictions is near their mean.
+_STANDARD_ERRORS = 2  # by which the mean losses of two samples may differ
+_UNMEASURED = (
+    f"no node has measured a constant prediction, which takes {MIN_REPORTED_ROWS} rows and a loss that accepts equal "
+    "inputs: test the model on rows of your own"
+)
 
 
 class _Report(NamedTuple):
@@ -54,7 +63,8 @@ def may_compare(agreement: Agreement) -> bool:
 def has_enough_held_out_rows(messenger: Messenger) -> bool:
     """Whether the held-out rows can test the model. Otherwise the training rows do."""
     fraction = messenger.agreement.held_out
-    return sum(messenger.sizes) * fraction >= MIN_HELD_OUT_ROWS * (1 - fraction)
+    rows = np.array(messenger.sizes) * fraction / (1 - fraction)
+    return bool(rows[rows >= MIN_REPORTED_ROWS].sum() >= MIN_HELD_OUT_ROWS)
 
 
 def _select_fitted(model: PyTree) -> list[np.ndarray]:
@@ -73,45 +83,47 @@ class NodeBaseline:
     def __init__(self, agreement: Agreement, site: Site | ModuleSite, *, is_held_out: bool):
         self._agreement = agreement
         self._site = site
+        self._is_held_out = is_held_out
         self._batches = site.sample_batches(is_held_out=is_held_out)
-        self._single_rows = site.sample_batches(is_held_out=is_held_out, single_rows=SPREAD_ROWS)
         self._sizes = [count_rows(batch) for batch in self._batches]
 
     def compare(self, model: PyTree, statistics: PyTree) -> dict[str, object]:
-        """Report the losses of the model and of the node's own best constant, or nothing if none can be fitted."""
-        if not self._batches:
-            return {}
+        """Report the losses of the model and of the node's own best constant, unless the rows are too few."""
         agreement = self._agreement
+        candidates = range(len(self._site.replace_inputs(self._site.sample_batches(is_held_out=False)[0])))
+        header: dict[str, object] = {"has_inputs": bool(candidates)}
+        if not candidates or sum(self._sizes) < MIN_REPORTED_ROWS:
+            return header
         is_large = _is_large(model)
         training_batches = agreement.rounds * get_base_method(agreement.method).local_steps if is_large else 0
         max_evaluations = count_affordable_evaluations(training_batches / len(self._batches), is_large=is_large)
         starts = _select_fitted(agreement.x), _select_fitted(model)
 
-        reports = []
-        for candidate in range(len(self._site.replace_inputs(self._batches[0]))):
+        def measure(candidate: int) -> dict[str, float]:
             objective = functools.partial(self._differentiate, candidate)
             try:
                 fitted = fit_constant(objective, *starts, max_evaluations, is_large=is_large)
             except Exception:  # The user's loss may have no derivative, or refuse inputs of 1 in any way.
-                return {}
+                return self._try_own_inputs(candidate, model, statistics) | {"is_final": True}
             if fitted is None:
-                return {}
-            reports.append(self._describe(candidate, fitted))
-        if not reports:
-            return {}
+                return self._try_own_inputs(candidate, model, statistics)
+            return self._describe_fitted(candidate, fitted)
 
-        losses = [self._site.compute_batch_loss(model, batch, statistics) for batch in self._batches]
-        return max(reports, key=lambda report: report["constant"]) | {
-            "sample_loss": float(np.average(losses, weights=self._sizes)),
+        with contextlib.suppress(Exception):  # If the loss refuses any constant input, the run is left unmeasured.
+            header |= max(map(measure, candidates), key=lambda report: report["constant"])
+        return header | {
+            "sample_loss": self._mean_loss(model, statistics, self._batches),
             "has_classes": has_class_targets(self._site.list_columns()),
         }
 
     def answer(self, message: NodeMessage) -> NodeMessage:
         """Answer with the loss and the gradient of the server's constant."""
+        if sum(self._sizes) < MIN_REPORTED_ROWS:
+            raise InputError("kind", got="constant", expected="no such request, since so few rows must stay secret")
         fitted = message.unpack(_select_fitted(self._agreement.x))
         candidate = message.header["candidate"]
         _, gradient = self._differentiate(candidate, fitted)
-        return NodeMessage.pack(gradient, **self._describe(candidate, fitted))
+        return NodeMessage.pack(gradient, **self._describe_fitted(candidate, fitted))
 
     def _build_model(self, fitted: list[np.ndarray]) -> PyTree:
         leaves, structure = jax.tree.flatten(self._agreement.x)
@@ -132,18 +144,42 @@ class NodeBaseline:
                 total += weight * part
         return mean_value, mean_gradient
 
-    def _describe(self, candidate: int, fitted: list[np.ndarray]) -> dict[str, float]:
-        """Return a constant's mean loss, the standard deviation of its losses over the rows, and their number."""
+    def _mean_loss(self, model: PyTree, statistics: PyTree, batches: Iterable[PyTree]) -> float:
+        losses = [self._site.compute_batch_loss(model, batch, statistics) for batch in batches]
+        return float(np.average(losses, weights=self._sizes))
+
+    def _try_own_inputs(self, candidate: int, model: PyTree, statistics: PyTree) -> dict[str, float]:
+        """Describe the best of the model's predictions for some rows, as a constant that needs no fit."""
+
+        def replace(row: int, batch: PyTree) -> PyTree:
+            def repeat(ones: PyTree, array: PyTree, source: PyTree) -> PyTree:
+                return array if ones is array else source[np.full(len(array), row)]
+
+            return jax.tree.map(repeat, self._site.replace_inputs(batch)[candidate], batch, self._batches[0])
+
+        transforms = [functools.partial(replace, row) for row in range(min(_TRIED_INPUTS, self._sizes[0]))]
+        best = min(transforms, key=lambda transform: self._mean_loss(model, statistics, map(transform, self._batches)))
+        return self._describe(candidate, model, statistics, best)
+
+    def _describe_fitted(self, candidate: int, fitted: list[np.ndarray]) -> dict[str, float]:
         model = self._build_model(fitted)
         statistics = self._agreement.user_model.statistics
+        return self._describe(candidate, model, statistics, lambda batch: self._site.replace_inputs(batch)[candidate])
 
-        def evaluate(batches: list[PyTree]) -> np.ndarray:
-            replaced = (self._site.replace_inputs(batch)[candidate] for batch in batches)
-            return np.array([self._site.compute_batch_loss(model, batch, statistics) for batch in replaced])
+    def _describe(
+        self, candidate: int, model: PyTree, statistics: PyTree, transform: Callable[[PyTree], PyTree]
+    ) -> dict[str, float]:
+        """Return a constant's mean loss, the standard deviation of its losses over the rows, and their number."""
+        rows = sum(self._sizes)
 
-        spread = np.std(evaluate(self._single_rows))
-        constant = np.average(evaluate(self._batches), weights=self._sizes)
-        return {"constant": float(constant), "spread": float(spread), "rows": sum(self._sizes), "candidate": candidate}
+        # If the deviation left out only a few rows of the mean, the two together would tell of these.
+        count = rows if rows < SPREAD_ROWS + MIN_REPORTED_ROWS else SPREAD_ROWS
+        single_rows = self._site.sample_batches(is_held_out=self._is_held_out, single_rows=count)
+        spread = np.std([self._site.compute_batch_loss(model, transform(row), statistics) for row in single_rows])
+        constant = self._mean_loss(model, statistics, map(transform, self._batches))
+        if self._site.has_loader:  # Its batches may be tiny, so the node tells only whether their losses differ.
+            spread = abs(constant) * (spread > _ROUNDING * abs(constant))
+        return {"constant": constant, "spread": float(spread), "rows": rows, "candidate": candidate}
 
 
 def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage]) -> tuple[str, ...]:
@@ -152,7 +188,8 @@ def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage
     losses = {client: answer.header.get("sample_loss") for client, answer in answers.items() if weights[client] > 0}
     reports = _read_reports(answers, losses)
     if not reports:
-        return ()
+        has_inputs = any(answers[client].header.get("has_inputs") for client in losses)
+        return (_UNMEASURED,) if has_inputs else ()
     headers = [answers[client].header for client in reports]
     has_loaders = any(header.get("has_loader") for header in headers)
     is_held_out = has_enough_held_out_rows(messenger) and not has_loaders
@@ -161,19 +198,25 @@ def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage
     candidate = int(any(header.get("candidate") for header in headers))
     shapes = [leaf.shape for leaf in jax.tree.leaves(messenger.state.x)]
     copies = len(reports) if is_personal else 1
-    training_rows = sum(messenger.sizes[client] for client in reports)
+    sizes = [messenger.sizes[client] for client in reports]
+    fraction = 0 if has_loaders else messenger.agreement.held_out
+    held_out_rows = sum(sizes) * fraction / (1 - fraction)
+    held_out_loss = float(np.average(np.array([as_number(h.get("loss")) for h in headers], float), weights=sizes))
 
     def explain(report: _Report) -> tuple[str, ...]:
+        training = None if is_held_out else Gain(report.loss, report.constant, max(sum(sizes), report.rows))
+        held_out = None
         if is_held_out:
-            gains = None, Gain(report.loss, report.constant, max(min(report.rows, MAX_FITTED_ROWS), MIN_HELD_OUT_ROWS))
-        else:
-            gains = Gain(report.loss, report.constant, max(training_rows, report.rows, 2)), None
+            held_out = Gain(report.loss, report.constant, min(report.rows, MAX_FITTED_ROWS))
+        elif fraction:  # The nodes are small, so the constant's loss is known only on other rows than the model's.
+            error = report.spread * math.sqrt(1 / held_out_rows + 1 / report.rows)
+            held_out = Gain(held_out_loss, report.constant, held_out_rows, _STANDARD_ERRORS * error)
         spread = np.nan if has_loaders else report.spread  # A few batches may by chance have the same loss.
-        return explain_chance_gain(*gains, shapes, copies, spread, has_classes=has_classes)
+        return explain_chance_gain(training, held_out, shapes, copies, spread, has_classes=has_classes)
 
     failures = explain(_pool(reports))
-    if not failures:
-        return ()
+    if not failures or any(header.get("is_final") for header in headers):
+        return failures
 
     initial = _select_fitted(messenger.agreement.x)
     trained = _select_fitted(messenger.state.x)

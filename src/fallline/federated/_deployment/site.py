@@ -33,6 +33,8 @@ from ..clients import (
 )
 from .agreement import Agreement, NodeMessage, Party, describe_data_layout
 
+MIN_REPORTED_ROWS = 10  # A constant's loss on fewer rows would nearly give away their targets.
+
 
 class Site:
     """A node's data, of which `size` rows are for training. `join` must come before all methods but `describe_data`."""
@@ -117,7 +119,10 @@ class Site:
     def sample_batches(self, *, is_held_out: bool, single_rows: int = 0) -> list[PyTree]:
         """Return one batch of held-out or training rows, or up to so many `single_rows`."""
         rows = self._test_rows if is_held_out else self._training_rows
-        indices = np.random.default_rng(0).permutation(count_examples(rows))[: single_rows or MAX_FITTED_ROWS]
+        indices = np.random.default_rng(0).permutation(count_examples(rows))
+        count = single_rows or MAX_FITTED_ROWS
+        if indices.size >= count + MIN_REPORTED_ROWS:  # The loss of all rows would expose a few that are left out.
+            indices = indices[:count]
         if not indices.size:
             return []
         return [take_rows(rows, part) for part in np.split(indices, indices.size if single_rows else 1)]
