@@ -678,13 +678,13 @@ def test_an_exception_at_a_far_probe_loses_no_result():
     assert squares <= np.sum(noise(40) ** 2)
 
 
-@pytest.mark.parametrize("is_lasting", [False, True])
-def test_an_exception_that_no_point_causes_is_raised_from_the_last_probe_too(is_lasting):
+@pytest.mark.parametrize("num_failures", [1, 2, 3, np.inf])
+def test_an_exception_that_no_point_causes_is_raised_from_the_last_probe_too(num_failures):
     calls, failing_call = [], np.inf
 
     def loss(p):
         calls.append(np.asarray(p))
-        if len(calls) == failing_call or (is_lasting and len(calls) > failing_call):
+        if failing_call <= len(calls) < failing_call + num_failures:
             raise TimeoutError("The simulation is gone.")
         return (calls[-1][0] * calls[-1][1] - 2) ** 2 + 1
 
@@ -693,6 +693,16 @@ def test_an_exception_that_no_point_causes_is_raised_from_the_last_probe_too(is_
     calls.clear()
     with pytest.raises(Exception, match="simulation is gone"):
         fl.minimize(loss, np.ones(2))
+
+
+def test_an_exception_that_blocks_the_way_from_a_saddle_is_raised():
+    def loss(p):
+        if abs(float(p[0])) > 0.3:
+            raise TimeoutError("The simulation is too slow.")
+        return p[0] ** 3 + p[1] ** 2 + 1
+
+    with pytest.raises(Exception, match="too slow"):
+        fl.minimize(loss, np.zeros(2))
 
 
 def test_a_width_that_the_fit_determines_is_not_scaled_although_the_first_height_is_zero():

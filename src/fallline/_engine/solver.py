@@ -244,8 +244,14 @@ class DefaultSolver:
         with loop, loop.interrupting_long_steps():
             yield loop
 
-    @probing()
     def _certify_and_escape(self, run: Run) -> Solved:
+        with probing() as errors:
+            solved = self._escape_until_certified(run)
+        if errors and solved.termination is Ending.UNCERTIFIED:  # The exception may be why no minimum was found.
+            raise errors[0]
+        return solved
+
+    def _escape_until_certified(self, run: Run) -> Solved:
         """Certify the final point of a run, and continue from a lower point for as long as it is not a minimum.
 
         Each escape uses the first of these ways that applies and succeeds:

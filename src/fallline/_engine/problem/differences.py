@@ -20,7 +20,7 @@ from ...core.objectives._differences import (
 from ...core.running._job import check_interruption
 from ...core.tracing.sparsity_library import import_asdex
 from ..named_arrays import NamedArrays, extract_section, join_sections
-from .domain_errors import fails, is_domain_error, is_probing, log_failure
+from .domain_errors import fails, is_domain_error, log_failure, probe_errors
 from .functions import MAX_DENSE_VARIABLES, Function
 from .matrices import Matrix, dense, is_dense
 from .sparsity import Coloring
@@ -133,7 +133,7 @@ class Numerical(Function):
         """Call the function at `x` without caching, and return its values in float64.
 
         Once a call has succeeded, a domain error such as that of log(−1) gives NaN, so that the solver can step back.
-        So does any exception that a probe's point alone causes, unlike a timeout or a spent budget. Others are raised.
+        So does any exception that a probe's point alone causes, unlike an outage or a spent budget. Others are raised.
         """
         check_interruption()  # A Hessian by differences takes many calls.
         if (
@@ -150,9 +150,12 @@ class Numerical(Function):
             # again.
             cause = error.__cause__ if isinstance(error, InputError) and error.__cause__ else error
             call_here, call_at_valid_x = (functools.partial(self._call, point) for point in (x, self._last_valid_x))
+            if not is_domain_error(cause):
+                errors = probe_errors.get()
+                if errors is None or fails(call_at_valid_x) or not fails(call_here):
+                    raise
+                errors.append(error)
             log_failure(cause, call_here)
-            if not (is_domain_error(cause) or (is_probing.get() and fails(call_here) and not fails(call_at_valid_x))):
-                raise
             return np.full(self._output_size, np.nan)
 
         self._last_valid_x = x.copy()

@@ -16,7 +16,7 @@ from types import FrameType
 
 import numpy as np
 
-__all__ = ["FailureLog", "fails", "is_domain_error", "is_probing", "log_failure", "log_failures", "probing"]
+__all__ = ["FailureLog", "fails", "is_domain_error", "log_failure", "log_failures", "probe_errors", "probing"]
 
 # Code that raises a plain `ValueError` for a matrix that is not finite or not positive semidefinite.
 _CHECKING_FUNCTIONS = ("asarray_chkfinite",)
@@ -75,7 +75,7 @@ class FailureLog:
 
 
 _current_failure_log = contextvars.ContextVar[FailureLog | None]("failure_log", default=None)
-is_probing = contextvars.ContextVar("is_probing", default=False)
+probe_errors = contextvars.ContextVar[list[Exception] | None]("probe_errors", default=None)
 
 
 @contextmanager
@@ -107,10 +107,11 @@ def fails(call: Callable[[], object]) -> bool:
 
 
 @contextmanager
-def probing() -> Generator[None]:
-    """Mark a block that tries points far from the descent, for which the user's function may not be written."""
-    token = is_probing.set(True)
+def probing() -> Generator[list[Exception]]:
+    """Collect the exceptions of a block that tries points far from the descent, where the function may not work."""
+    errors: list[Exception] = []
+    token = probe_errors.set(errors)
     try:
-        yield
+        yield errors
     finally:
-        is_probing.reset(token)
+        probe_errors.reset(token)
