@@ -321,10 +321,23 @@ def test_a_batch_without_labels_is_no_failure(method):
     inputs, labels = CLIENTS[0]
     batches = [(inputs - 3, torch.full_like(labels, -100)), *[(inputs - 3, labels)] * 3]
     clients = [torch.utils.data.DataLoader(batches, batch_size=None)]
-    fit = ff.train(mean_loss, smooth_network(), clients, method(local_steps=2), rounds=4)
+    fit = ff.train(mean_loss, smooth_network(), clients, method(local_steps=2), rounds=4, held_out=[batches[1]])
     assert fit.success and not fit.left_out
     assert_allclose(fit.losses, mean_loss(fit.x, batches[1]).item(), rtol=1e-5)
     assert fit.losses < 0.9 * fit.losses_before
+
+
+def test_a_network_that_memorizes_noise_in_a_loader_is_no_success():
+    torch.manual_seed(0)
+    network = torch.nn.Sequential(torch.nn.Linear(10, 64), torch.nn.ReLU(), torch.nn.Linear(64, 1))
+    loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.randn(100, 10), torch.randn(100, 1)), 50)
+
+    def squares(module, batch):
+        return (module(batch[0]) - batch[1]).square().mean()
+
+    fit = ff.train(squares, network, [loader], ff.fed_avg(0.05), rounds=20)
+    assert not fit.success
+    assert "pass held_out" in fit.shortfalls[0]
 
 
 def test_two_untypical_batches_do_not_shrink_the_default_step_size():

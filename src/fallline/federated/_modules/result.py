@@ -227,7 +227,9 @@ def _check_training_loss(
     batch = simulation.loss.to_device(simulation.training_data[clients[0]].sample(1)[0])
     has_classes = has_class_targets(list_columns(batch))
     spread = np.nan if has_classes else _measure_spread(simulation, clients, constant_weights, transform)
-    return explain_chance_gain(training, held_out, shapes, copies, spread, has_classes=has_classes)
+    return explain_chance_gain(
+        training, held_out, shapes, copies, spread, has_classes=has_classes, has_loaders=simulation.has_loaders
+    )
 
 
 def _measure_spread(
