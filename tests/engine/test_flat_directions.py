@@ -695,6 +695,17 @@ def test_an_exception_that_no_point_causes_is_raised_from_the_last_probe_too(num
         fl.minimize(loss, np.ones(2))
 
 
+@pytest.mark.parametrize("sign", [1, -1])
+@pytest.mark.parametrize("wall", [0.2, 30])
+@pytest.mark.parametrize("constraints", [(), LinearConstraint([0, 1, 1], 0, 0)])
+def test_an_inflection_point_of_a_numpy_function_is_no_success(sign, wall, constraints):
+    def loss(p):
+        return sign * p[0] ** 3 + p[1:] @ p[1:] + 1 if abs(float(p[0])) < wall else np.nan
+
+    with np.errstate(all="ignore"):
+        assert not fl.minimize(loss, np.zeros(3), constraints=constraints).success
+
+
 def test_an_exception_that_blocks_the_way_from_a_saddle_is_raised():
     def loss(p):
         if abs(float(p[0])) > 0.3:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from typing import Protocol
 
 import numpy as np
@@ -10,12 +11,14 @@ import numpy as np
 from ..core.results.certificate import Verdict
 from ..core.results.status import Ending
 from .certificate.examine import ExaminedPoint
+from .certificate.rule import default_tolerance
 from .collapse import explain_failure_by_collapse
 from .growing_samples import MIN_BLOCKS
 from .loop import Run
 from .perturbations import find_dead_moves, perturb, random_direction
 from .plan import ProblemTraits, descends_by_differences
 from .problem.active_set import variable_sizes_of
+from .problem.feasible_moves import FeasibleMoves
 from .problem.problem import HostProblem
 
 __all__ = ["MIN_RELATIVE_DECREASE", "SHORT_RUN_STEPS", "Restarts"]
@@ -23,6 +26,7 @@ __all__ = ["MIN_RELATIVE_DECREASE", "SHORT_RUN_STEPS", "Restarts"]
 SHORT_RUN_STEPS = 300  # of each run that only looks for a lower point
 MIN_RELATIVE_DECREASE = 1e-6  # relative difference by which a value counts as lower: the tolerance of a certificate
 _RESTART_DISTANCES = (0.1, 0.3, 1.0)  # distances of restarts from a flat end, relative to each variable's size
+_FLAT_LINE_FRACTIONS = np.outer([1, 1 / 4, 1 / 16], [1, -1]).ravel()  # Nearer, x³ gains less than the tolerance.
 _MIN_PERTURBED_STEPS = 30  # A flat saddle is left within so many, and a symmetry wastes no more.
 _PERTURBED_STEP_FRACTION = 0.25  # of a longer run's steps
 _PERTURBED_SAMPLE_STAGES = 2  # With many rows, each such step is a whole descent on a sample.
@@ -74,6 +78,7 @@ class Restarts:
         if np.all(np.abs(changes) <= negligible):
             return [revived] if is_dead.any() else []
 
+        lower_points = self._search_flat_line(run, flatness.flat_direction) if is_flat else []
         is_on_asymptote = certificate.obstacle == "asymptote" and certificate.verdict is Verdict.INCONCLUSIVE
         if traits.is_small and not traits.descends_first:
             if not (is_flat or is_on_asymptote) or traits.is_convex_quadratic_program:
@@ -85,12 +90,12 @@ class Restarts:
 
             # A unit vector has entries of about 1/√n, so this direction moves each variable by about its size.
             direction = np.sqrt(traits.n) * variable_sizes_of(run.x) * random_direction(traits.n)
-            return [run.x + distance * direction for distance in distances]
+            return lower_points + [run.x + distance * direction for distance in distances]
 
         # A plateau may be a saddle, as in a deep network of zeros. A quadratic program has no higher derivatives.
         is_on_plateau = certificate.obstacle == "plateau" and traits.descends_first
         if (is_flat or is_on_plateau) and not problem.is_quadratic_program:
-            return [np.where(is_dead, revived, perturb(run.x, flatness.flat_direction))]
+            return [*lower_points, np.where(is_dead, revived, perturb(run.x, flatness.flat_direction))]
         return [revived] if certificate.obstacle == "asymptote" and traits.descends_first and is_dead.any() else []
 
     @np.errstate(all="ignore")
@@ -106,6 +111,15 @@ class Restarts:
             return np.zeros(2)
         points = [self.problem.clip_to_bounds(perturb(run.x, sign * direction)) for sign in (1, -1)]
         return np.array([self.problem.objective.value(point) - run.value for point in points])
+
+    @np.errstate(all="ignore")
+    def _search_flat_line(self, run: Run, flat_direction: np.ndarray | None) -> list[np.ndarray]:
+        """Return a lower point on either side, if there is one. A restart on the rising side of x³ only comes back."""
+        move = perturb(run.x, flat_direction) - run.x
+        value_at = FeasibleMoves(self.problem, run.x).value_if_feasible
+        points = (self.problem.clip_to_bounds(run.x + fraction * move) for fraction in _FLAT_LINE_FRACTIONS)
+        level = run.value - default_tolerance(self.problem.machine_epsilon) * abs(run.value)
+        return list(itertools.islice((point for point in points if value_at(point) < level), 1))
 
     def try_starts(self, run: Run, starts: list[np.ndarray], min_relative_gain: float) -> Run | None:
         """Make short, tentative runs from `starts`. Continue the first that is lower and no less feasible.
