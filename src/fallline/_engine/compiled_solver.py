@@ -65,15 +65,12 @@ class CompiledSolver:
         prepared = self.prepared
         method = self.method
 
-        # The loop works on the bare parameters, so `rebuild`, which would restore the user's structure, is the
-        # identity.
         detached_problem, start = jax.tree.map(_stop_gradient_if_traced, (prepared.problem, prepared.x))
         prepared_for_loop = PreparedProblem(
             problem=detached_problem, x=start, rebuild=lambda x: x, user_problem=detached_problem
         )
 
-        # `record` names the quantities for the history. None selects a default set, and () selects nothing. Under
-        # `vmap`, histories would fill the memory, so nothing is recorded unless the user asks for it.
+        # Under `vmap`, histories would fill the memory, so nothing is recorded unless the user asks for it.
         is_history_requested = self.options.record is not None
         options = self.options if is_history_requested else dataclasses.replace(self.options, record=())
         option_keywords = vars(options)

@@ -216,8 +216,6 @@ class DefaultSolver:
         prepared = self.problem.traced()
         return prepared and CompiledSolver(prepared, *self.problem.traced_bounds, steps, self.options)
 
-    # ---- the certificate ---------------------------------------------------------------------------
-
     def _examine(self, run: Run) -> ExaminedPoint:
         """Certify the last point of a run, for at most a few times the work so far."""
         has_newton_steps = not _NEWTON_ALGORITHMS.isdisjoint(run.status.algorithm_ids)
@@ -464,7 +462,6 @@ class DefaultSolver:
         lower_point = run.x + step * np.asarray(trees.flatten(certificate.direction), np.float64)
         random_move = _ESCAPE_NOISE * abs(step) * variable_sizes_of(lower_point) * random_direction(lower_point.size)
 
-        # Try ever shorter random moves, until one keeps more than half of the decrease.
         with np.errstate(all="ignore"):
             for fraction in _ESCAPE_NOISE_FRACTIONS:
                 candidate = problem.clip_to_bounds(lower_point + fraction * random_move)

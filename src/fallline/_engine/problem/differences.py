@@ -106,7 +106,6 @@ class Numerical(Function):
 
         self._last_hessian: _DifferencedHessian | None = None
 
-        # The cache maps the name of a quantity to its last point and its value at that point.
         self._cache: dict[str, tuple[bytes, Matrix]] = {}
 
     @property
@@ -146,16 +145,15 @@ class Numerical(Function):
             if self._last_valid_x is None:
                 raise
 
-            # Unwrap the user's own exception. The log keeps the first one, and repeats the call to see if it fails
-            # again.
             cause = error.__cause__ if isinstance(error, InputError) and error.__cause__ else error
             call_here, call_at_valid_x = (functools.partial(self._call, point) for point in (x, self._last_valid_x))
-            if not is_domain_error(cause):
-                errors = probe_errors.get()
-                if errors is None or fails(call_at_valid_x) or not fails(call_here):
-                    raise
-                errors.append(error)
+            errors = None if is_domain_error(cause) else probe_errors.get()
+            is_due_to_probe = errors is not None and not fails(call_at_valid_x) and fails(call_here)
             log_failure(cause, call_here)
+            if errors is not None and is_due_to_probe:
+                errors.append(error)
+            elif not is_domain_error(cause):
+                raise
             return np.full(self._output_size, np.nan)
 
         self._last_valid_x = x.copy()
@@ -171,8 +169,6 @@ class Numerical(Function):
             _MAX_DIFFERENCED_VARIABLES if self.uses_differences and self.given_jacobian else MAX_DENSE_VARIABLES
         )
         return not self.is_scalar or self.given_curvature is not None or len(x) <= max_variables
-
-    # ---- rounding errors ---------------------------------------------------------------------------
 
     def noise(self, x: np.ndarray) -> float:
         return self._cached("noise", x, self._measure_noise)
@@ -223,8 +219,6 @@ class Numerical(Function):
         """The nearest point within the bounds."""
         return np.minimum(np.maximum(x, self.lower), self.upper)
 
-    # ---- first derivatives -------------------------------------------------------------------------
-
     def jacobian(self, x: np.ndarray) -> Matrix:
         if self.given_jacobian is not None:
             return self._cached("jacobian", x, lambda x: self.given_jacobian(x.copy()).copy())  # type: ignore[misc]
@@ -240,7 +234,6 @@ class Numerical(Function):
         values_at_x = self.values(x)
         steps = step * np.maximum(np.abs(x), 1)
 
-        # Step backward where a forward step would cross the upper bound. Clipping may shorten the step.
         steps = self.clip_to_bounds(x + np.where(x + steps <= self.upper, steps, -steps)) - x
 
         columns = np.zeros((len(x), len(values_at_x)))
@@ -346,8 +339,6 @@ class Numerical(Function):
         return estimate_partial_derivative(
             function, x, values_at_x, i, noise, uses_five_points=uses_five_points, bounds=bounds, first_step=step
         )
-
-    # ---- second derivatives ------------------------------------------------------------------------
 
     def curvature(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix:
         """Return the Hessian H of weights · F, or BᵀHB for a basis B: as given, from products, or by differences."""

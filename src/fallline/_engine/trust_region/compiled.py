@@ -134,12 +134,10 @@ class TrustRegion(Solver):
         box = self.box
         old = _iterate_from_state(state)
 
-        # `model` is None if conjugate gradients have found the step.
         model, trial, scale, calls = _propose_step(oracle, box, old)
         new = accept_or_reject_step(oracle, box, old, model, trial)
 
-        # The method is stuck if the radius has collapsed at a point that is not stationary. A collapse shows as a run
-        # that ends with a rejected step on the boundary of the trust region.
+        # A collapse shows as a run that ends with a rejected step on the boundary of the trust region.
         has_radius_collapsed = new.done & trial.on_boundary & ~new.was_accepted
         is_stuck = has_radius_collapsed & ~_is_stationary(box, new, scale, eps=oracle.machine_epsilon)
 
@@ -194,8 +192,6 @@ class TrustRegion(Solver):
             gradient_in_eigenbasis = model.to_coordinates(gradient / model.scale)
             step = model.newton_step(gradient_in_eigenbasis)
 
-        # The far point is at least `_MIN_FAR_PROBE_IN_STEPS` steps away. If the step is tiny, it is farther, so that
-        # some variable moves by `_FAR_PROBE_DISTANCE` times its size.
         relative_step_length = jnp.max(jnp.abs(step) / jnp.maximum(jnp.abs(flat_x), 1))
         far_multiple = jnp.maximum(_MIN_FAR_PROBE_IN_STEPS, _FAR_PROBE_DISTANCE / relative_step_length)
         multiples = jnp.stack([_NEAR_PROBE_IN_STEPS, far_multiple])
@@ -240,7 +236,6 @@ class TrustRegion(Solver):
             directions /= jnp.linalg.norm(directions, axis=1, keepdims=True)
             min_decrease += oracle.machine_epsilon * jnp.abs(current.first_value)  # An exact fit has only noise left.
 
-        # Try the step lengths ±s, ±s/2, ±s/4, and so on, where s = max(‖x‖, 1).
         positive_lengths = jnp.maximum(jnp.linalg.norm(x), 1) * 2.0 ** -jnp.arange(_ESCAPE_HALVINGS, dtype=x.dtype)
         lengths = jnp.concatenate([positive_lengths, -positive_lengths])
 
