@@ -140,13 +140,13 @@ class Numerical(Function):
         ):  # A step has overflowed, and the function may refuse NaN.
             return np.full(self._output_size, np.nan)
         try:
-            values = self._call(x)
+            values = self._call_on_copy(x)
         except Exception as error:
             if self._last_valid_x is None:
                 raise
 
             cause = error.__cause__ if isinstance(error, InputError) and error.__cause__ else error
-            call_here, call_at_valid_x = (functools.partial(self._call, point) for point in (x, self._last_valid_x))
+            call_here, call_at_valid_x = (functools.partial(self._call_on_copy, at) for at in (x, self._last_valid_x))
             errors = None if is_domain_error(cause) else probe_errors.get()
             is_due_to_probe = errors is not None and not fails(call_at_valid_x) and fails(call_here)
             log_failure(cause, call_here)
@@ -161,7 +161,7 @@ class Numerical(Function):
         self.output_epsilon = _FLOAT32_EPS if values.dtype == np.float32 else FLOAT64_EPS
         return np.array(values, np.float64)  # a copy, since a function may fill the same array at each call
 
-    def _call(self, x: np.ndarray) -> np.ndarray:
+    def _call_on_copy(self, x: np.ndarray) -> np.ndarray:
         return self.function(x.copy())  # The function may write to its argument.
 
     def has_matrices(self, x: np.ndarray) -> bool:
