@@ -247,6 +247,17 @@ def test_no_verdict_at_a_generated_corner_is_wrong(number):
     assert wrong == []
 
 
+def test_the_roughness_of_roots_at_a_corner_hides_no_narrow_descent():
+    shares, slopes = np.array([0.38358746, 0.20193108, 0.41448146]), np.array([0.5, 1, 0.5])
+
+    def loss(x):
+        y = np.asarray(x) / [1 / 32, 4, 128, 1 / 128]
+        roots = np.sqrt(y[:3])
+        return 2.0**20 * (1 + np.max(roots / shares) - 1.03 * slopes @ roots / (slopes @ shares) + y[3] ** 2)
+
+    assert fl.certify(loss, np.zeros(4), lower=[0, 0, 0, -np.inf]).verdict is fl.Verdict.NOT_STATIONARY
+
+
 @pytest.mark.usefixtures("x64")
 @pytest.mark.parametrize("m", [jnp, np])
 @pytest.mark.parametrize("ratio", [0.97, 1.03])

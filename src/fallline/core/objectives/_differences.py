@@ -40,6 +40,7 @@ _REPEATED_STEP = 0.73e-10  # relative; no multiple of the first step, whose samp
 _REPEATED_SAMPLES = 17  # seven samples miss a rounding that flips at every third point one time in ten
 _MAX_STEP_IN_LENGTHS = 10  # Near an exact fit of ordinary data, a shorter step would seldom pass its check.
 _SHORT_STEP_IN_LENGTHS = 1e-3  # It leaves ten digits of a second difference.
+_MAX_NOISE_AT_SHORT_STEP = 1e-3  # of the second difference; more makes the error bound so large that it hides descents
 _MAX_CURVATURE_MISMATCH = 1e-6  # relative; noise that was not measured spoils more digits at the short step
 _MAX_UNEXPLAINED_RATIO = 100  # of the roughness to the known noise; two estimates of one noise differ far less
 
@@ -244,7 +245,9 @@ def estimate_partial_derivative(
     if uses_five_points and 0 < _MAX_STEP_IN_LENGTHS * length < best.step:
         step = (magnitude + _SHORT_STEP_IN_LENGTHS * length) - magnitude
         terms = _taylor_terms(function, x, value_at_x, index, step, half_width, bounds)
-        if math.isclose(np.linalg.norm(terms[1]), (step / unit_length) ** 2, rel_tol=_MAX_CURVATURE_MISMATCH):
+        quadratic_term = float(np.linalg.norm(terms[1]))
+        is_clear = noise <= _MAX_NOISE_AT_SHORT_STEP * quadratic_term
+        if is_clear and math.isclose(quadratic_term, (step / unit_length) ** 2, rel_tol=_MAX_CURVATURE_MISMATCH):
             rounding_error = max(noise, FLOAT64_EPS * magnitude * float(np.linalg.norm(terms[0])) / step)
             return DerivativeEstimate(value=terms[0] / step, step=step, error=rounding_error / step)
     return best
