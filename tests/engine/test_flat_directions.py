@@ -645,6 +645,18 @@ def test_one_wrong_curve_among_eighty_is_no_success_in_jit(x32):
     assert not solve(np.where(is_last, 1e-9 * times, times), curves, -1.0)
 
 
+def test_the_probes_of_a_large_regular_minimum_in_jit_are_finite(x32):
+    points = []
+
+    def loss(x):
+        jax.debug.callback(points.append, x)
+        return jnp.sum(jnp.linspace(1, 2, 250) * (x - 1) ** 2 + 0.1 * (x - 0.7) ** 4) + 1
+
+    assert jax.jit(lambda start: fl.minimize(loss, start).success)(jnp.zeros(250))
+    jax.effects_barrier()
+    assert points and all(np.isfinite(point).all() for point in points)
+
+
 def test_a_deep_linear_network_leaves_zero_in_jit(x32):
     target = np.random.default_rng(0).standard_normal((8, 8))
     solve = jax.jit(lambda start: fl.minimize(lambda w: jnp.sum((w[0] @ w[1] @ w[2] @ w[3] - target) ** 2), start))

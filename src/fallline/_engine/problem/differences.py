@@ -135,9 +135,7 @@ class Numerical(Function):
         So does any exception that a probe's point alone causes, unlike an outage or a spent budget. Others are raised.
         """
         check_interruption()  # A Hessian by differences takes many calls.
-        if (
-            self._last_valid_x is not None and np.isnan(x).any()
-        ):  # A step has overflowed, and the function may refuse NaN.
+        if self._last_valid_x is not None and np.isnan(x).any():  # A step has overflowed. The function may refuse NaN.
             return np.full(self._output_size, np.nan)
         try:
             values = self._call_on_copy(x)

@@ -99,6 +99,7 @@ def log_failure(error: BaseException, repeat_call: Callable[[], object]) -> None
 
 
 def fails(call: Callable[[], object]) -> bool:
+    """Return whether a call raises an exception."""
     try:
         call()
     except Exception:  # of any kind, since it is the user's

@@ -158,9 +158,8 @@ class TrustRegion(Solver):
         """Search for a lower point if the run has ended without positive curvature. Return the iterate and the cost."""
         model = current.model
         is_needed = current.done & (model is None or model.eigenvalues[0] <= model.eigenvalue_error)
-        num_directions, num_products = (
-            (1 + _FLAT_DIRECTIONS, 2 * _LANCZOS_STEPS + 1) if model is None else (_FLAT_DIRECTIONS, 0)
-        )
+        num_directions = _FLAT_DIRECTIONS + (model is None)
+        num_products = 2 * _LANCZOS_STEPS + 1 if model is None else 0
         num_values = 2 * _ESCAPE_HALVINGS * num_directions
         calls = Calls(gradient=is_needed, value=is_needed * num_values, hvp=is_needed * num_products)
         parts = self, oracle.problem, oracle.template
@@ -229,7 +228,7 @@ class TrustRegion(Solver):
             curved_direction = eigenvector + _ESCAPE_NOISE * is_free * random_unit_vector
             is_flat = is_free & (multiply_by_hessian(random_vector) == 0)
             flat_directions = is_flat * jax.random.normal(jax.random.key(1), (_FLAT_DIRECTIONS, x.size), x.dtype)
-            directions = jnp.concatenate([curved_direction[None], flat_directions / jnp.sqrt(is_flat.sum())])
+            directions = jnp.vstack([curved_direction, flat_directions / jnp.sqrt(jnp.maximum(is_flat.sum(), 1))])
         else:
             coordinates = np.random.default_rng(0).standard_normal((_FLAT_DIRECTIONS, x.size)).astype(x.dtype)
             directions = jax.vmap(model.to_step)(coordinates * (model.eigenvalues <= model.eigenvalue_error))

@@ -47,7 +47,7 @@ def model_flat_subspace(oracle: TracedOracle, x: Array, gradient: Array, is_free
     rates = jnp.abs(random_flat) / scale / sizes
     _, flattest = jax.lax.top_k(rates / rates.max() + jnp.abs(random_flat) / jnp.abs(random_flat).max(), _NUM_FLATTEST)
 
-    move = _MOVE_LENGTH * random_flat / jnp.linalg.norm(rates)
+    move = _MOVE_LENGTH * jnp.nan_to_num(random_flat / jnp.linalg.norm(rates), posinf=0, neginf=0)
     _, moved_gradient = oracle.first_order(x + move / scale)
     curved_move = take_newton_step(move, jnp.where(is_free, moved_gradient / scale, 0))
     directions = jnp.nan_to_num(jnp.stack([random_flat, flat_part, curved_move]))
