@@ -65,6 +65,7 @@ class Ends(NamedTuple):
 
     @property
     def is_undetermined(self) -> Array:
+        """The mask of the variables that the flat direction moves."""
         return abs(self.flat_direction) > self.min_flat_rate * abs(self.x)
 
 

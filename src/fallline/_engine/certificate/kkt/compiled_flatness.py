@@ -77,7 +77,8 @@ class _EndOfRun:
                 self.oracle, self.x, state.gradient, is_free
             )
         else:
-            self.model, self.suspects = model, jnp.arange(self.x.size)
+            self.model = model
+            self.suspects = jnp.arange(self.x.size)
             self.curvatures = model.scale**2 * jnp.abs(model.eigenvectors**2 @ model.eigenvalues)
         self.tolerance = default_tolerance(self.oracle.machine_epsilon)
         terms = self.curvatures @ self.x**2  # Beside a start of ones, any fit of tiny data would look exact.
