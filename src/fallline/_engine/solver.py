@@ -48,7 +48,7 @@ from .perturbations import random_direction
 from .plan import Algorithm, choose_plan, descends_by_differences
 from .problem.active_set import variable_sizes_of
 from .problem.differences import Numerical
-from .problem.domain_errors import probing
+from .problem.domain_errors import log_failures
 from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.problem import HostProblem
 from .restarts import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, Restarts
@@ -243,10 +243,10 @@ class DefaultSolver:
             yield loop
 
     def _certify_and_escape(self, run: Run) -> Solved:
-        with probing() as errors:
+        with log_failures(is_probing=True) as failures:
             solved = self._escape_until_certified(run)
-        if errors and solved.termination is Ending.UNCERTIFIED:  # The exception may be why no minimum was found.
-            raise errors[0]
+        # A probe's exception may be why no minimum was found.
+        failures.raise_unless_avoided(has_succeeded=solved.termination is not Ending.UNCERTIFIED)
         return solved
 
     def _escape_until_certified(self, run: Run) -> Solved:

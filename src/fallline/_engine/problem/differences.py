@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...core.errors import InputError
 from ...core.objectives._differences import (
     FLOAT64_EPS,
     MAX_RELATIVE_STEP,
@@ -20,7 +19,7 @@ from ...core.objectives._differences import (
 from ...core.running._job import check_interruption
 from ...core.tracing.sparsity_library import import_asdex
 from ..named_arrays import NamedArrays, extract_section, join_sections
-from .domain_errors import fails, is_domain_error, log_failure, probe_errors
+from .domain_errors import report_failure
 from .functions import MAX_DENSE_VARIABLES, Function
 from .matrices import Matrix, dense, is_dense
 from .sparsity import Coloring
@@ -142,15 +141,8 @@ class Numerical(Function):
         except Exception as error:
             if self._last_valid_x is None:
                 raise
-
-            cause = error.__cause__ if isinstance(error, InputError) and error.__cause__ else error
             call_here, call_at_valid_x = (functools.partial(self._call_on_copy, at) for at in (x, self._last_valid_x))
-            errors = None if is_domain_error(cause) else probe_errors.get()
-            is_due_to_probe = errors is not None and not fails(call_at_valid_x) and fails(call_here)
-            log_failure(cause, call_here)
-            if errors is not None and is_due_to_probe:
-                errors.append(error)
-            elif not is_domain_error(cause):
+            if not report_failure(error, call_here, call_at_valid_x):
                 raise
             return np.full(self._output_size, np.nan)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextvars
 import dataclasses
 import dis
+import functools
 import math
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -16,7 +17,9 @@ from types import FrameType
 
 import numpy as np
 
-__all__ = ["FailureLog", "fails", "is_domain_error", "log_failure", "log_failures", "probe_errors", "probing"]
+from ...core.errors import InputError
+
+__all__ = ["FailureLog", "is_domain_error", "log_failures", "report_failure"]
 
 # Code that raises a plain `ValueError` for a matrix that is not finite or not positive semidefinite.
 _CHECKING_FUNCTIONS = ("asarray_chkfinite",)
@@ -63,8 +66,14 @@ def _line_uses_math_module(frame: FrameType, line: int) -> bool:
 
 @dataclasses.dataclass
 class FailureLog:
-    """The first exception of a user's function, and whether a second call at the same point failed too."""
+    """The first exception of a user's function, and whether a second call at the same point failed too.
 
+    A block that `is_probing` tries points far from the descent, where the function may not work. Its log keeps only
+    an exception that would end the run elsewhere. The `outer` log of a caller still sees those of all kinds.
+    """
+
+    is_probing: bool
+    outer: FailureLog | None
     error: BaseException | None = None
     is_repeatable: bool = True
 
@@ -75,13 +84,12 @@ class FailureLog:
 
 
 _current_failure_log = contextvars.ContextVar[FailureLog | None]("failure_log", default=None)
-probe_errors = contextvars.ContextVar[list[Exception] | None]("probe_errors", default=None)
 
 
 @contextmanager
-def log_failures() -> Generator[FailureLog]:
+def log_failures(*, is_probing: bool = False) -> Generator[FailureLog]:
     """Keep the first exception of the functions in this block, for callers that must not hide it."""
-    log = FailureLog()
+    log = FailureLog(is_probing, outer=_current_failure_log.get())
     token = _current_failure_log.set(log)
     try:
         yield log
@@ -89,30 +97,32 @@ def log_failures() -> Generator[FailureLog]:
         _current_failure_log.reset(token)
 
 
-def log_failure(error: BaseException, repeat_call: Callable[[], object]) -> None:
-    """Note an exception in the current log, if there is one. `repeat_call` makes the failed call again."""
+def report_failure(error: Exception, repeat_call: Callable[[], object], valid_call: Callable[[], object]) -> bool:
+    """Log the exception of a call, and return whether the solver may step back from its point.
+
+    `repeat_call` makes the failed call again. `valid_call` has succeeded before, so it fails only during an outage.
+    """
+    cause = error.__cause__ if isinstance(error, InputError) and error.__cause__ else error
+    fails_again = functools.cache(functools.partial(_fails, repeat_call))
+    is_avoidable = is_domain_error(cause)
+
     log = _current_failure_log.get()
-    if log is None or log.error is not None:
-        return
-    log.error = error
-    log.is_repeatable = fails(repeat_call)
+    if log is not None and log.is_probing and not is_avoidable:
+        is_avoidable = not _fails(valid_call) and fails_again()
+        if is_avoidable and log.error is None:
+            log.error = error
+    while log is not None and log.is_probing:
+        log = log.outer
+    if log is not None and log.error is None:
+        log.error = cause
+        log.is_repeatable = fails_again()
+    return is_avoidable
 
 
-def fails(call: Callable[[], object]) -> bool:
+def _fails(call: Callable[[], object]) -> bool:
     """Return whether a call raises an exception."""
     try:
         call()
     except Exception:  # of any kind, since it is the user's
         return True
     return False
-
-
-@contextmanager
-def probing() -> Generator[list[Exception]]:
-    """Collect the exceptions of a block that tries points far from the descent, where the function may not work."""
-    errors: list[Exception] = []
-    token = probe_errors.set(errors)
-    try:
-        yield errors
-    finally:
-        probe_errors.reset(token)
