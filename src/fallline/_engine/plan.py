@@ -90,6 +90,7 @@ class ProblemTraits:
         self.is_float32 = problem.dtype != np.float64
         self.has_kinks = problem.has_kinks
         self.descends_first = problem.route.descends_first
+        self.has_cheap_steps = self.is_small and not self.descends_first
 
     @functools.cached_property
     def has_jax_hessians(self) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import itertools
 from typing import Protocol
 
 import numpy as np
@@ -50,11 +49,10 @@ class Restarts:
         """Restart at or near the end of a run, and return the first run that ends lower; None if there is none."""
         traits = ProblemTraits(self.problem, run.x)
         certificate = examined.certificate
-        has_cheap_steps = traits.is_small and not traits.descends_first
         if certificate.verdict is Verdict.NOT_STATIONARY and not (traits.is_constrained or traits.descends_first):
             # Even this can help, because it resets the trust radius and the scaling.
             return self.try_starts(run, [run.x], MIN_RELATIVE_DECREASE)
-        min_gain = MIN_RELATIVE_DECREASE if has_cheap_steps else _MIN_PERTURBED_GAIN * certificate.tolerance
+        min_gain = MIN_RELATIVE_DECREASE if traits.has_cheap_steps else _MIN_PERTURBED_GAIN * certificate.tolerance
         return self.try_starts(run, self._choose_starts(run, examined, traits), min_gain)
 
     def _choose_starts(self, run: Run, examined: ExaminedPoint, traits: ProblemTraits) -> list[np.ndarray]:
@@ -78,10 +76,12 @@ class Restarts:
         if np.all(np.abs(changes) <= negligible):
             return [revived] if is_dead.any() else []
 
-        lower_points = self._search_flat_line(run, flatness.flat_direction) if is_flat else []
-        is_on_asymptote = certificate.obstacle == "asymptote" and certificate.verdict is Verdict.INCONCLUSIVE
-        if traits.is_small and not traits.descends_first:
-            if not (is_flat or is_on_asymptote) or traits.is_convex_quadratic_program:
+        # A plateau may be a saddle, as in a deep network of zeros. A quadratic program has no higher derivatives.
+        is_on_plateau = certificate.obstacle == "plateau" and traits.descends_first
+        is_on_asymptote = certificate.obstacle == "asymptote"
+        if traits.has_cheap_steps:
+            is_undecided = is_flat or (is_on_asymptote and certificate.verdict is Verdict.INCONCLUSIVE)
+            if not is_undecided or traits.is_convex_quadratic_program:
                 return []
 
             # Farther starts rarely repay their finite differences in a valley that rises on both sides.
@@ -90,13 +90,21 @@ class Restarts:
 
             # A unit vector has entries of about 1/√n, so this direction moves each variable by about its size.
             direction = np.sqrt(traits.n) * variable_sizes_of(run.x) * random_direction(traits.n)
-            return lower_points + [run.x + distance * direction for distance in distances]
+            starts = [run.x + distance * direction for distance in distances]
+        elif (is_flat or is_on_plateau) and not problem.is_quadratic_program:
+            starts = [np.where(is_dead, revived, perturb(run.x, flatness.flat_direction))]
+        else:
+            return [revived] if is_on_asymptote and traits.descends_first and is_dead.any() else []
 
-        # A plateau may be a saddle, as in a deep network of zeros. A quadratic program has no higher derivatives.
-        is_on_plateau = certificate.obstacle == "plateau" and traits.descends_first
-        if (is_flat or is_on_plateau) and not problem.is_quadratic_program:
-            return [*lower_points, np.where(is_dead, revived, perturb(run.x, flatness.flat_direction))]
-        return [revived] if certificate.obstacle == "asymptote" and traits.descends_first and is_dead.any() else []
+        if not is_flat:
+            return starts
+        is_same_line = not (is_dead.any() or np.isnan(changes).all())
+        return self._search_flat_line(run, flatness.flat_direction, list(changes) if is_same_line else []) + starts
+
+    def _points_on_line(self, x: np.ndarray, direction: np.ndarray | None) -> list[np.ndarray]:
+        """Return points on both sides of `x` within the bounds, in pairs from far to near."""
+        move = perturb(x, direction) - x
+        return [self.problem.clip_to_bounds(x + fraction * move) for fraction in _FLAT_LINE_FRACTIONS]
 
     @np.errstate(all="ignore")
     def _measure_changes(self, run: Run, flat_direction: np.ndarray | None, is_dead: np.ndarray) -> np.ndarray:
@@ -109,17 +117,19 @@ class Restarts:
         direction = np.where(is_dead, 0, flat_direction)
         if not np.linalg.norm(direction / variable_sizes_of(run.x)):
             return np.zeros(2)
-        points = [self.problem.clip_to_bounds(perturb(run.x, sign * direction)) for sign in (1, -1)]
-        return np.array([self.problem.objective.value(point) - run.value for point in points])
+        far_points = self._points_on_line(run.x, direction)[:2]
+        return np.array([self.problem.objective.value(point) - run.value for point in far_points])
 
     @np.errstate(all="ignore")
-    def _search_flat_line(self, run: Run, flat_direction: np.ndarray | None) -> list[np.ndarray]:
+    def _search_flat_line(self, run: Run, direction: np.ndarray | None, known_changes: list[float]) -> list[np.ndarray]:
         """Return a lower point on either side, if there is one. A restart on the rising side of x³ only comes back."""
-        move = perturb(run.x, flat_direction) - run.x
         value_at = FeasibleMoves(self.problem, run.x).value_if_feasible
-        points = (self.problem.clip_to_bounds(run.x + fraction * move) for fraction in _FLAT_LINE_FRACTIONS)
-        level = run.value - default_tolerance(self.problem.machine_epsilon) * abs(run.value)
-        return list(itertools.islice((point for point in points if value_at(point) < level), 1))
+        min_decrease = default_tolerance(self.problem.machine_epsilon) * abs(run.value)
+        for index, point in enumerate(self._points_on_line(run.x, direction)):
+            change = known_changes[index] if index < len(known_changes) else value_at(point) - run.value
+            if change < -min_decrease:
+                return [point]
+        return []
 
     def try_starts(self, run: Run, starts: list[np.ndarray], min_relative_gain: float) -> Run | None:
         """Make short, tentative runs from `starts`. Continue the first that is lower and no less feasible.
