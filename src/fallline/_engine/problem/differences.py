@@ -1,41 +1,29 @@
-"""`Numerical`: a NumPy function with derivatives by the scheme of `core.objectives._differences`, within the bounds."""
+"""`Numerical`: a NumPy function with all its derivatives. This module adds the second ones, within the bounds."""
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
 
-from ...core.objectives._differences import (
-    FLOAT64_EPS,
-    MAX_RELATIVE_STEP,
-    DerivativeEstimate,
-    estimate_noise,
-    estimate_noise_over_step,
-    estimate_partial_derivative,
-)
-from ...core.running._job import check_interruption
+from ...core.objectives._differences import FLOAT64_EPS, MAX_RELATIVE_STEP, estimate_noise_over_step
 from ...core.tracing.sparsity_library import import_asdex
 from ..named_arrays import NamedArrays, extract_section, join_sections
-from .domain_errors import report_failure
-from .functions import MAX_DENSE_VARIABLES, Function
+from .first_differences import FLOAT32_STEP, TINY, FirstDifferences
+from .functions import MAX_DENSE_VARIABLES
 from .matrices import Matrix, dense, is_dense
+from .numpy_function import FLOAT32_EPS
 from .sparsity import Coloring
 
 __all__ = ["Numerical"]
 
-_TINY = float(np.finfo(np.float64).tiny)
-_FLOAT32_EPS = float(np.finfo(np.float32).eps)
-_MAX_UNSEEN_ERROR = 100  # ratio of the rounding of the terms to the measured noise, above which the steps are too short
 _SECOND_STEP_RATIO = 30.0  # ratio of the steps of second and first differences, about ε^(1/4) / ε^(1/3)
 _MAX_COLUMN_ERROR = 0.01  # relative; a column of the Jacobian with a larger error is too near 0 to determine a step
 _STEP_GROWTH = 4.0  # of a step that is too short; each trial then gains about one digit of the second difference
 _MAX_DIFFERENCED_VARIABLES = 1000  # variables of a dense Hessian from differences of a given gradient
 _MAX_ASYMMETRY = 1e-5  # of that Hessian, relative; the differences of an exact gradient have about 1e-10
 _FLOAT32_PROBE_STEP = 1e-4  # relative; it changes a function of float32 by a thousand units of rounding
-_FLOAT32_STEP = 5e-3  # relative, of its central differences: ε^(1/3) of float32
 _SECOND_DIFFERENCE_TO_NOISE = 500  # about ε^(−1/3) of float32, which balances the errors of a one-sided stencil
 _NOISE_MARGIN = 5.0  # the noise varies between points, and too low an estimate would shorten the steps
 _MAX_MOVE_OF_HESSIAN = 1e-3  # of its steps; over so short a move, a Hessian changes by about its own error
@@ -56,7 +44,7 @@ class _DifferencedHessian(NamedTuple):
         return bool(np.all(np.abs(x - self.x) <= _MAX_MOVE_OF_HESSIAN * self.steps))
 
 
-class Numerical(Function):
+class Numerical(FirstDifferences):
     """A function of NumPy vectors, with finite differences in the place of the derivatives that are not given.
 
     **Arguments:**
@@ -80,36 +68,16 @@ class Numerical(Function):
         magnitude: float = 0.0,
         is_scalar: bool = False,
     ):
-        self.function = function
-        self.lower = lower
-        self.upper = upper
-        self.magnitude = magnitude
+        super().__init__(function, lower, upper, magnitude)
         self.is_scalar = is_scalar
-
         self.given_jacobian = jacobian
         self.given_curvature = curvature
         self.given_product = product
         self.uses_differences = curvature is None and product is None
 
-        self._last_valid_x: np.ndarray | None = None
-        self._output_size = 0
-        self.output_epsilon = FLOAT64_EPS
-        self.forget_measurements()
-
     def forget_measurements(self) -> None:
-        # The first calls measure these quantities. Each variable has a step, and an error of its Jacobian column.
-        self.difference_steps = np.zeros(len(self.lower))
-        self._column_errors = np.zeros(len(self.lower))
-        self._value_noise = 0.0
-        self._value_error = 0.0
-
+        super().forget_measurements()
         self._last_hessian: _DifferencedHessian | None = None
-
-        self._cache: dict[str, tuple[bytes, Matrix]] = {}
-
-    @property
-    def has_differenced_jacobian(self) -> bool:
-        return self.given_jacobian is None
 
     @property
     def derivatives(self) -> tuple[str, ...]:
@@ -117,73 +85,11 @@ class Numerical(Function):
             return ("finite differences",)
         return ("given first derivatives and their differences" if self.uses_differences else "given derivatives",)
 
-    def _cached(self, name: str, x: np.ndarray, compute: Callable[[np.ndarray], Matrix]) -> Matrix:
-        """Return `compute(x)`, unless the quantity of this name was last computed at the same point."""
-        key = x.tobytes()
-        if self._cache.get(name, (None,))[0] != key:
-            self._cache[name] = key, compute(x)
-        return self._cache[name][1]
-
-    def values(self, x: np.ndarray) -> np.ndarray:
-        return self._cached("values", x, self.probe)
-
-    def probe(self, x: np.ndarray) -> np.ndarray:
-        """Call the function at `x` without caching, and return its values in float64.
-
-        Once a call has succeeded, a domain error such as that of log(−1) gives NaN, so that the solver can step back.
-        So does any exception that a probe's point alone causes, unlike an outage or a spent budget. Others are raised.
-        """
-        check_interruption()  # A Hessian by differences takes many calls.
-        if self._last_valid_x is not None and np.isnan(x).any():  # A step has overflowed. The function may refuse NaN.
-            return np.full(self._output_size, np.nan)
-        try:
-            values = self._call_on_copy(x)
-        except Exception as error:
-            if self._last_valid_x is None:
-                raise
-            call_here, call_at_valid_x = (functools.partial(self._call_on_copy, at) for at in (x, self._last_valid_x))
-            if not report_failure(error, call_here, call_at_valid_x):
-                raise
-            return np.full(self._output_size, np.nan)
-
-        self._last_valid_x = x.copy()
-        self._output_size = values.size
-        self.output_epsilon = _FLOAT32_EPS if values.dtype == np.float32 else FLOAT64_EPS
-        return np.array(values, np.float64)  # a copy, since a function may fill the same array at each call
-
-    def _call_on_copy(self, x: np.ndarray) -> np.ndarray:
-        return self.function(x.copy())  # The function may write to its argument.
-
     def has_matrices(self, x: np.ndarray) -> bool:
         max_variables = (
             _MAX_DIFFERENCED_VARIABLES if self.uses_differences and self.given_jacobian else MAX_DENSE_VARIABLES
         )
         return not self.is_scalar or self.given_curvature is not None or len(x) <= max_variables
-
-    def noise(self, x: np.ndarray) -> float:
-        return self._cached("noise", x, self._measure_noise)
-
-    def _measure_noise(self, x: np.ndarray) -> float:
-        """Estimate the error of the values at `x` from their scatter at nearby points."""
-        self._value_noise = estimate_noise(self.probe, x, self.values(x), self.lower, self.upper)
-        has_noisy_gradient = self.given_jacobian is not None and self._column_errors.any()
-        if self.is_scalar and (self.given_jacobian is None or has_noisy_gradient):
-            distant_noise = estimate_noise_over_step(
-                self.probe, x, self.values(x), self.lower, self.upper, known_noise=self._value_noise
-            )
-            self._value_noise = max(self._value_noise, distant_noise)
-        if has_noisy_gradient or self.output_epsilon == _FLOAT32_EPS:  # The value has only single precision.
-            self._value_noise = max(self._value_noise, float(_FLOAT32_EPS * np.linalg.norm(self.values(x))))
-        return self._value_noise
-
-    def measure_nondeterminism(self, x: np.ndarray) -> float:
-        """Norm of the difference of two calls at the same point, where that is more than rounding explains; else 0."""
-        first = self.values(x)
-        if not np.array_equal(beside := self.clip_to_bounds(x + 1e-10 * np.maximum(np.abs(x), 1)), x):
-            self.probe(beside)  # a function may remember its last point
-        difference = float(np.linalg.norm(self.probe(x) - first))
-        # Threads may sum in any order, which changes the last few digits.
-        return difference if difference > 1e-12 * (np.linalg.norm(first) + self.magnitude) else 0.0
 
     def export_state(self) -> NamedArrays:
         """Return the measured steps and errors for a checkpoint, with the last Jacobian by differences."""
@@ -204,131 +110,6 @@ class Numerical(Function):
         self._cache = {"jacobian": (memory["point"].tobytes(), memory["jacobian"])} if "point" in memory else {}
         hessian = extract_section(memory, "hessian")
         self._last_hessian = _DifferencedHessian(**hessian) if hessian else None
-
-    def clip_to_bounds(self, x: np.ndarray) -> np.ndarray:
-        """The nearest point within the bounds."""
-        return np.minimum(np.maximum(x, self.lower), self.upper)
-
-    def jacobian(self, x: np.ndarray) -> Matrix:
-        if self.given_jacobian is not None:
-            return self._cached("jacobian", x, lambda x: self.given_jacobian(x.copy()).copy())  # type: ignore[misc]
-        return self._cached("jacobian", x, self._differenced_jacobian)
-
-    def rough_jacobian(self, x: np.ndarray, step: np.ndarray | float = FLOAT64_EPS**0.5) -> Matrix:
-        """Return the user's Jacobian if there is one, or else a cheap one from one-sided differences.
-
-        `step` is relative to max(|xᵢ|, 1). A variable that cannot move gets a column of zeros.
-        """
-        if self.given_jacobian is not None:
-            return self.jacobian(x)
-        values_at_x = self.values(x)
-        steps = step * np.maximum(np.abs(x), 1)
-
-        steps = self.clip_to_bounds(x + np.where(x + steps <= self.upper, steps, -steps)) - x
-
-        columns = np.zeros((len(x), len(values_at_x)))
-        for i in np.flatnonzero(steps):
-            point = x.copy()
-            point[i] += steps[i]
-            columns[i] = (self.probe(point) - values_at_x) / steps[i]
-        return columns.T
-
-    def differentiate_along_axis(self, x: np.ndarray, index: int) -> np.ndarray:
-        """Return one column of the Jacobian by differences, and keep what was measured at the last point."""
-        noise = max(self._value_error, _TINY)
-        return self._partial_derivative(self.probe, x, self.probe(x), index, noise, self.is_scalar).value
-
-    def jacobian_error(self, x: np.ndarray) -> np.ndarray | float:
-        if self.given_jacobian is not None:
-            return self._column_errors  # 0 unless it has turned out to be noisy
-        self.jacobian(x)
-        return self._column_errors
-
-    def _differenced_jacobian(self, x: np.ndarray) -> Matrix:
-        """Return the Jacobian by adaptive differences in each variable, and store the steps and the errors."""
-        values = self.values(x)
-        noise = self._bound_value_error(x, values)
-        jacobian = self._differentiate_all(x, values, noise)
-
-        # A value of 0 can hide all noise, as that of x² + y² − 1 at (1, 0).
-        term_error = self._estimate_term_error(x, jacobian)
-        if _MAX_UNSEEN_ERROR * noise < term_error < np.inf and self._has_linear_terms(x, values, jacobian):
-            return self._differentiate_all(x, values, term_error)
-        return jacobian
-
-    def _estimate_term_error(self, x: np.ndarray, jacobian: np.ndarray) -> float:
-        """Estimate the rounding error of the function's terms, which have about the size |J||x|."""
-        return self.output_epsilon * float(np.linalg.norm(np.abs(jacobian) @ np.abs(x)))
-
-    def short_step_jacobian(self, x: np.ndarray) -> Matrix:
-        return self.jacobian(x) if self.given_jacobian else self._cached("short steps", x, self._short_differences)
-
-    def _short_differences(self, x: np.ndarray) -> np.ndarray:
-        """Return the Jacobian from stencils of five points that fit within one usual step on each side of `x`."""
-        jacobian = self.jacobian(x).copy()
-        values = self.values(x)
-        noise = max(self._value_error, _TINY)
-        lower = self.clip_to_bounds(x - self.difference_steps)
-        upper = self.clip_to_bounds(x + self.difference_steps)
-        for i in np.flatnonzero(lower < upper).tolist():
-            estimate = estimate_partial_derivative(
-                self.probe, x, values, i, noise, uses_five_points=True, bounds=(lower[i], upper[i]), first_step=np.inf
-            )
-            jacobian[:, i] = estimate.value
-        return jacobian
-
-    def _has_linear_terms(self, x: np.ndarray, values: np.ndarray, jacobian: np.ndarray) -> bool:
-        """Return whether the largest term of |J||x| is real, and no artifact of differences across a nearby kink."""
-        index = np.argmax(np.linalg.norm(jacobian, axis=0) * np.abs(x))
-        offset = self.output_epsilon**0.5 * x * (np.arange(len(x)) == index)
-        for point in (self.clip_to_bounds(x + offset), self.clip_to_bounds(x - offset)):
-            predicted = jacobian @ (point - x)
-            if np.linalg.norm(self.probe(point) - values - predicted) > np.linalg.norm(predicted) / 2:
-                return False
-        return True
-
-    def _differentiate_all(self, x: np.ndarray, values: np.ndarray, noise: float) -> np.ndarray:
-        """Return the Jacobian of a function whose `values` at `x` have an error of the norm `noise`."""
-        self._value_error = noise
-
-        # A scalar function is an objective, whose gradient gets the more accurate five-point formula.
-        columns = np.zeros((len(x), len(values)))
-        for i in np.flatnonzero(self.lower < self.upper).tolist():
-            column, step, error = self._partial_derivative(
-                self.probe, x, values, i, noise, uses_five_points=self.is_scalar
-            )
-            columns[i] = column
-            self.difference_steps[i] = step
-            self._column_errors[i] = error
-        return columns.T
-
-    def _bound_value_error(self, x: np.ndarray, values: np.ndarray) -> float:
-        """Return the error of the `values` at `x`: their measured noise, or their rounding error if that is larger."""
-        # The noise of an objective is measured at each point, and that of a vector function only at the first point.
-        is_first_point = not self.difference_steps.any()
-        if self.is_scalar or is_first_point:
-            self.noise(x)  # This call updates `_value_noise`.
-        rounding_error = self.output_epsilon * (float(np.linalg.norm(values)) + self.magnitude)
-        return max(self._value_noise, rounding_error, _TINY)
-
-    def _partial_derivative(
-        self,
-        function: Callable[[np.ndarray], np.ndarray],
-        x: np.ndarray,
-        values_at_x: np.ndarray,
-        i: int,
-        noise: float,
-        uses_five_points: bool,
-    ) -> DerivativeEstimate:
-        """The derivative with respect to one variable, starting from its last step."""
-        bounds = (self.lower[i], self.upper[i])
-        step = self.difference_steps[i]
-        if self.given_jacobian is not None and self._column_errors[i]:  # noise would lead to steps beyond all curvature
-            reach = _FLOAT32_STEP * max(abs(x[i]), 1)
-            bounds = max(bounds[0], x[i] - reach), min(bounds[1], x[i] + reach)
-        return estimate_partial_derivative(
-            function, x, values_at_x, i, noise, uses_five_points=uses_five_points, bounds=bounds, first_step=step
-        )
 
     def curvature(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix:
         """Return the Hessian H of weights · F, or BᵀHB for a basis B: as given, from products, or by differences."""
@@ -478,7 +259,7 @@ class Numerical(Function):
         rounding_error = FLOAT64_EPS * float(np.linalg.norm(gradient_at_x))
 
         # `_column_errors` holds the measured noise of the user's derivatives, and is 0 until it has been measured.
-        noise = max(rounding_error, float(np.linalg.norm(weights * self._column_errors)), _TINY)
+        noise = max(rounding_error, float(np.linalg.norm(weights * self._column_errors)), TINY)
         adapts_steps = step_factor == 1
 
         hessian = np.zeros((len(x), len(x)))
@@ -515,7 +296,7 @@ class Numerical(Function):
     def _adapt_to_noisy_gradient(self, x: np.ndarray, weights: np.ndarray, noise: float) -> None:
         """Record the measured `noise` of the weighted gradient, and switch to the longer steps that suit float32."""
         self._column_errors[:] = _NOISE_MARGIN * noise / np.sqrt(len(x)) / np.linalg.norm(weights)
-        self.difference_steps[:] = _FLOAT32_STEP * np.maximum(np.abs(x), 1)
+        self.difference_steps[:] = FLOAT32_STEP * np.maximum(np.abs(x), 1)
         self._cache.pop("noise", None)
 
     def _hessian_from_values(
@@ -562,7 +343,7 @@ class Numerical(Function):
         steps = self.difference_steps * (1 if self.is_scalar else _SECOND_STEP_RATIO)
         max_steps = np.minimum(MAX_RELATIVE_STEP * np.maximum(np.abs(x), 1), (self.upper - self.lower) / 9)
         steps = np.minimum(steps, max_steps)
-        if self.is_scalar and self.output_epsilon == _FLOAT32_EPS:
+        if self.is_scalar and self.output_epsilon == FLOAT32_EPS:
             return self._cached("second steps", np.append(x, steps), lambda _: self._shorten_for_float32(x, steps))
         if not self.is_scalar:
             key = np.append(x, steps)
