@@ -138,3 +138,16 @@ def test_the_global_search_does_not_call_what_stands_in_the_place_of_scipys_mini
 def test_the_certificate_does_not_call_what_stands_in_the_place_of_scipys_minimize(replaced_minimize):
     certificate = fl.certify(lambda x: float(np.sqrt(x).sum()), [0.0, 0.0], lower=0)
     assert certificate.verdict == "local minimum"
+
+
+def test_a_probe_that_fails_is_repeated_once():
+    refused = []
+
+    def loss(p):
+        if np.abs(p).max() > 1.6:
+            refused.append(p.tobytes())
+            raise RuntimeError("The simulation has failed.")
+        return (p[0] * p[1] - 2) ** 2 + 1
+
+    assert fs.minimize(loss, np.full(2, 1.41)).success
+    assert refused.count(refused[0]) == 2

@@ -6,7 +6,6 @@ one farther away. *Runaway* variables have grown along a valley, straight or cur
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import math
 from collections.abc import Callable, Iterator
@@ -128,7 +127,7 @@ def find_descent_behind_hinge(problem: HostProblem, run: Run, flatness: Flatness
         return None
     move = _draw_move(is_dormant * variable_sizes_of(run.x))
     ways = (distance * way for way in (move, -move, copies[0] - run.x) for distance in _PROBE_DISTANCES)
-    can_rise = any(moves.value_if_feasible(problem.clip_to_bounds(run.x + way)) > level + negligible for way in ways)
+    can_rise = any(moves.value_if_feasible(run.x + way) > level + negligible for way in ways)
     return None if can_rise else _report_plateau(problem, is_dormant, copies)
 
 
@@ -169,7 +168,7 @@ def _find_onset(moves: FeasibleMoves, direction: np.ndarray) -> tuple[float, boo
 
     @functools.cache
     def change_at(distance: float) -> float:
-        return abs(moves.value_if_feasible(problem.clip_to_bounds(origin + distance * direction)) - value)
+        return abs(moves.value_if_feasible(origin + distance * direction) - value)
 
     def locate(change: float) -> float | None:
         level, beyond = 0.0, next((far for far in _PROBE_DISTANCES.tolist() if not change_at(far) <= change), None)
@@ -255,7 +254,7 @@ def find_runaway_variables(
     tolerance = default_tolerance(problem.machine_epsilon)
     negligible = tolerance * abs(run.value)
     if has_grown.any():  # Huge terms that cancel leave noise, above all if a part of the loss is computed in float32.
-        nearby = (problem.clip_to_bounds(np.where(has_grown, scale * run.x, run.x)) for scale in _NOISE_SCALES)
+        nearby = (np.where(has_grown, scale * run.x, run.x) for scale in _NOISE_SCALES)
         moves = FeasibleMoves(problem, run.x)
         differences = np.diff([moves.value_if_feasible(x) for x in nearby], 6)
         noise = np.sqrt(np.mean(differences**2) / math.comb(12, 6))  # the standard deviation, after Moré and Wild
@@ -263,9 +262,8 @@ def find_runaway_variables(
 
     def descend_to_floor(x: np.ndarray, factor: float) -> tuple[np.ndarray, float]:
         scaled = problem.clip_to_bounds(np.where(has_grown, factor * x, x))
-        lower, upper = np.where(is_leader, scaled, [problem.lower, problem.upper])
-        floor = descend(dataclasses.replace(problem, lower=lower, upper=upper), scaled)
-        is_feasible = problem.constraints is None or problem.infeasibility(floor.x) <= tolerance
+        floor = descend(problem.with_fixed_variables(is_leader, scaled), scaled)
+        is_feasible = problem.infeasibility(floor.x) <= tolerance
         has_descended = floor.status.ending in (Ending.CONVERGED, Ending.STEP_LIMIT)  # Such a valley is slow to follow.
         return floor.x, floor.value - run.value if is_feasible and has_descended else np.nan
 

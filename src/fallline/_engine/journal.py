@@ -45,7 +45,7 @@ from ..core.running.hosts import is_multiprocess_array
 from ..core.running.setup import parse_stopping_rules
 from ..core.tracing.fingerprint import fingerprint
 from .kinks.relaxation import draw_nearby_points
-from .loop import Restart, Run, RunOptions, metric_names_of
+from .loop import Restart, RestartStore, Run, RunOptions, metric_names_of
 from .named_arrays import NamedArrays, extract_section, join_sections
 from .problem.active_set import variable_sizes_of
 from .problem.compiled import Compiled
@@ -71,17 +71,10 @@ def has_descended_first(saved: SavedRun) -> bool:
 
 
 @dataclasses.dataclass
-class _JournalEntry:
-    """The record of one run: its initial point and its last restart point. It is the run's `CheckpointManager`."""
+class _JournalEntry(RestartStore):
+    """The record of one run: its initial point and its last restart point."""
 
     start: np.ndarray
-    restart: Restart | None = None
-    on_tick: Callable[[Callable[[], Run]], None] | None = None
-    first_step: int = 0
-
-    def write_checkpoint_if_due(self, run_so_far: Callable[[], Run]) -> None:
-        if self.on_tick is not None:
-            self.on_tick(run_so_far)
 
 
 def _is_of_search(entry: _JournalEntry) -> bool:
@@ -189,7 +182,7 @@ class Journal:
                     restart_point = Restart(
                         extract_section(run_arrays, "restart"), list(history_rows), num_rows=len(history_rows)
                     )
-                self._entries.append(_JournalEntry(run_arrays["start"], restart_point))
+                self._entries.append(_JournalEntry(run_arrays["start"], restart=restart_point))
             self._file_number = int(saved.path.stem)
 
         if differing_argument is not None:
@@ -274,8 +267,7 @@ class Journal:
             else:
                 self.save(build_current_run().appended_to(previous_run))
 
-        # The run calls `on_tick` at each restart point.
-        self._entries[index].on_tick = save_if_due
+        self._entries[index].write_checkpoint_if_due = save_if_due
         return self._entries[index]
 
     @np.errstate(over="ignore")

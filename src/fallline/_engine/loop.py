@@ -7,7 +7,7 @@ import dataclasses
 import time
 from collections import Counter
 from collections.abc import Callable, Generator, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -106,6 +106,11 @@ class Run(NamedTuple):
         """Number of iterations."""
         return int(self.status.step)
 
+    def with_ending(self, ending: Ending, cause: str | None = None) -> Run:
+        """Return this run with another ending. By default its `cause` stays."""
+        cause = self.status.cause if cause is None else cause
+        return self._replace(status=dataclasses.replace(self.status, code=np.int32(ending), cause=cause))
+
     def appended_to(self, previous_run: Run | None) -> Run:
         """Return this run as the continuation of `previous_run`, with their histories joined and their steps added."""
         if previous_run is None:
@@ -137,25 +142,17 @@ class Restart(NamedTuple):
     num_rows: int
 
 
-class RestartStore(Protocol):
+@dataclasses.dataclass(kw_only=True)
+class RestartStore:
     """The store in which one run finds its restart point, and leaves new ones from `first_step` on."""
 
-    restart: Restart | None
-    first_step: int
-
-    def write_checkpoint_if_due(self, run_so_far: Callable[[], Run]) -> None:
-        """The run calls this at each restart point."""
-
-
-@dataclasses.dataclass
-class Pause:
-    """The `RestartStore` of a run that may go on later in the same call. It writes no checkpoint."""
-
-    first_step: int
     restart: Restart | None = None
+    first_step: int = 0
+    write_checkpoint_if_due: Callable[[Callable[[], Run]], None] = lambda run_so_far: None  # at each restart point
 
-    def write_checkpoint_if_due(self, run_so_far: Callable[[], Run]) -> None:
-        """Do nothing."""
+
+class Pause(RestartStore):
+    """The store of a run that may go on later in the same call. It writes no checkpoint."""
 
     def count_other_calls(self, all_calls: Counter[str]) -> None:
         """Let the run go on with `all_calls` so far, of which those outside the run count as earlier ones."""
@@ -194,6 +191,7 @@ def _recorded_names(problem: HostProblem, record: object) -> tuple[str, ...]:
     return tuple(record)
 
 
+@dataclasses.dataclass(eq=False)
 class IterationMonitor:
     """Records the iterations of one run, and decides when it ends.
 
@@ -202,15 +200,14 @@ class IterationMonitor:
     `mark_restart_point`.
     """
 
-    def __init__(
-        self,
-        name: str,
-        problem: HostProblem,
-        max_steps: int,
-        options: RunOptions,
-        step_callback: StepCallback | None = None,
-        restart_store: RestartStore | None = None,
-    ):
+    name: str
+    problem: HostProblem
+    max_steps: int
+    options: RunOptions
+    step_callback: StepCallback | None = None
+    restart_store: RestartStore | None = None
+
+    def __post_init__(self) -> None:
         """Begin a run of the method `name`, or resume the run from a restart point.
 
         A restart point is a snapshot of the run after some iteration.
@@ -220,15 +217,10 @@ class IterationMonitor:
           value) after each iteration, and ends the run by returning True.
         - `restart_store`: keeps the run's latest restart point. If the store has one already, the run resumes there.
         """
+        problem, options, max_steps = self.problem, self.options, self.max_steps
         check_count("steps", max_steps, 0)
         check_count("every", 1 if options.every is None else options.every, 1)
         check_progress_option(options.progress)
-        self.name = name
-        self.problem = problem
-        self.max_steps = max_steps
-        self.options = options
-        self.step_callback = step_callback
-        self.restart_store = restart_store
 
         # A row of the history has the metrics, such as the value and the gradient's norm, followed by the extras.
         # `recorded_names` lists all that the user wants to see. The extras are those of them that are no metrics, such
@@ -270,7 +262,7 @@ class IterationMonitor:
         )
 
         self.restart_state: NamedArrays | None = None  # the method's own arrays, if the run is resumed
-        restart = None if restart_store is None else restart_store.restart
+        restart = None if self.restart_store is None else self.restart_store.restart
         if restart is not None and restart.num_rows <= max_steps:  # The history has a row for each step from 0 on.
             self._restore(restart)
 

@@ -14,7 +14,6 @@ from ..parts._quasi_newton import DenseInverse
 from ..parts._wolfe import Scalar, wolfe_line_search
 from .loop import IterationMonitor
 from .problem.active_set import variable_sizes_of
-from .problem.objectives import Squares
 from .problem.problem import HostProblem
 
 __all__ = ["nonsmooth_search"]
@@ -77,7 +76,7 @@ class _PenaltyBFGS:
         self.difference_steps = np.full(len(x), _DIFFERENCE_STEP)
 
         nearby = self._perturb(x, seed=0)
-        absolute_gradient = np.nan_to_num(np.abs(self._objective_gradient(nearby)))
+        absolute_gradient = np.nan_to_num(np.abs(problem.objective.rough_gradient(nearby, self.difference_steps)))
         self.objective_change = float((absolute_gradient * self.variable_sizes).sum()) or 1.0
 
         self.penalties = np.zeros(0)
@@ -131,15 +130,7 @@ class _PenaltyBFGS:
 
     def _perturb(self, x: np.ndarray, seed: int) -> np.ndarray:
         """Return a random point near `x`, which is almost surely on no kink."""
-        noise = np.random.default_rng(seed).standard_normal(len(x))
-        return self.problem.clip_to_bounds(x + _START_OFFSET * self.units * noise)
-
-    def _objective_gradient(self, x: np.ndarray) -> np.ndarray:
-        """Return ∇f, by forward differences unless it is exact."""
-        objective = self.problem.objective
-        objective.calls["gradient"] += 1
-        jacobian = objective.function.rough_jacobian(x, self.difference_steps)
-        return objective.loss_derivatives(x) @ jacobian if isinstance(objective, Squares) else jacobian[0]
+        return self.problem.draw_normal_point(x, _START_OFFSET * self.units, seed)
 
     def _violations(self, x: np.ndarray) -> np.ndarray:
         """Return the signed violation of each constraint."""
@@ -165,7 +156,7 @@ class _PenaltyBFGS:
             self.best_point = clipped_x
             self.best_merit = merit
 
-        gradient = self._objective_gradient(clipped_x)
+        gradient = problem.objective.rough_gradient(clipped_x, self.difference_steps)
         violations = self._violations(clipped_x)
         if problem.constraints is not None and violations.any():
             # Add the gradient of Σ penaltyᵢ · |violationᵢ|. A low-accuracy Jacobian is enough for that.
@@ -270,8 +261,7 @@ def nonsmooth_search(problem: HostProblem, x: np.ndarray, monitor: IterationMoni
         if monitor.has_ended:
             return
 
-        is_infeasible = problem.constraints is not None and problem.infeasibility(search.best_point) > _MAX_VIOLATION
-        if is_infeasible:
+        if problem.infeasibility(search.best_point) > _MAX_VIOLATION:
             search.penalties = _PENALTY_GROWTH * search.penalties
             search.best_merit = search.merit(search.best_point)
         elif previous_merit - search.best_merit <= _MIN_ROUND_DECREASE * abs(previous_merit):

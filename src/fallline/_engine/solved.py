@@ -5,8 +5,6 @@ from __future__ import annotations
 import dataclasses
 from typing import NamedTuple
 
-import numpy as np
-
 from ..core.results.certificate import Certificate, Verdict
 from ..core.results.status import Ending
 from .certificate.measurements import Edge
@@ -75,8 +73,7 @@ def choose_attempt(first: Solved, second: Solved, problem: HostProblem) -> Solve
     tolerance = default_tolerance(problem.machine_epsilon)
 
     def rank(run: Run) -> tuple[float, float]:
-        infeasibility = 0.0 if problem.constraints is None else problem.infeasibility(run.x)
-        return max(infeasibility, tolerance), run.value
+        return max(problem.infeasibility(run.x), tolerance), run.value
 
     if rank(first.run) < rank(second.run):
         status = dataclasses.replace(second.run.status, cause="the point is the end of the first algorithm")
@@ -92,13 +89,12 @@ def _began_feasible(run: Run, problem: HostProblem) -> bool:
 
 def mark_if_infeasible(run: Run, problem: HostProblem) -> Run:
     """Return a run without a certificate, which has not converged if it violates the constraints."""
-    if problem.constraints is None or run.status.ending is not Ending.CONVERGED:
+    if run.status.ending is not Ending.CONVERGED:
         return run
     if problem.infeasibility(run.x) <= default_tolerance(problem.machine_epsilon):
         return run
     ending = Ending.UNCERTIFIED if _began_feasible(run, problem) else Ending.INFEASIBLE
-    status = dataclasses.replace(run.status, code=np.int32(ending), cause="the last point violates the constraints")
-    return run._replace(status=status)
+    return run.with_ending(ending, "the last point violates the constraints")
 
 
 def match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved:
@@ -138,8 +134,7 @@ def match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved:
         if looks_like_minimum:
             cause += "; but finite differences are too inexact here to rule out a saddle"
 
-    new_status = dataclasses.replace(status, code=np.int32(ending), cause=cause)
-    return solved._replace(run=solved.run._replace(status=new_status))
+    return solved._replace(run=solved.run.with_ending(ending, cause))
 
 
 def explain_collapse(solved: Solved, problem: HostProblem) -> Solved:
@@ -160,7 +155,5 @@ def explain_underflow(solved: Solved, asymptote_reason: str | None) -> Solved:
 
 def _blame_asymptote(solved: Solved, reason: str) -> Solved:
     """Return a failure whose status and certificate name an asymptote, with this `reason`."""
-    run = solved.run
-    status = dataclasses.replace(run.status, cause=reason)
     certificate = solved.certificate and dataclasses.replace(solved.certificate, reason=reason, obstacle="asymptote")
-    return solved._replace(run=run._replace(status=status), certificate=certificate)
+    return solved._replace(run=solved.run.with_ending(solved.termination, reason), certificate=certificate)

@@ -278,7 +278,7 @@ class DefaultSolver:
             with self.interruptible_after(run) as loop:
                 examined = self._examine(run)
             if loop.stop_reason:
-                return Solved(run._replace(status=dataclasses.replace(run.status, code=np.int32(loop.stop_reason))))
+                return Solved(run.with_ending(loop.stop_reason))
             assert examined is not None
             certificate = examined.certificate
             if certificate.obstacle == "asymptote":
@@ -436,14 +436,12 @@ class DefaultSolver:
         # The search normally ends by using up `max_search_steps`, so relabel that ending as converged. Keep the ending
         # only if the total number of steps, including those of `run`, has reached the user's limit.
         if continued_run.status.ending is Ending.STEP_LIMIT and continued_run.steps < self.steps:
-            continued_run = continued_run._replace(
-                status=dataclasses.replace(continued_run.status, code=np.int32(Ending.CONVERGED))
-            )
+            continued_run = continued_run.with_ending(Ending.CONVERGED)
 
         tolerance = default_tolerance(problem.machine_epsilon)
-        if problem.constraints is not None and problem.infeasibility(continued_run.x) > tolerance:
+        if problem.infeasibility(continued_run.x) > tolerance:
             return None
-        began_infeasible = problem.constraints is not None and problem.infeasibility(run.x) > tolerance
+        began_infeasible = problem.infeasibility(run.x) > tolerance
         is_lower = continued_run.value < run.value - _SEARCH_MIN_DECREASE * tolerance * abs(run.value)
         was_stopped = continued_run.status.ending is not Ending.CONVERGED
         return continued_run if is_lower or began_infeasible or was_stopped else None

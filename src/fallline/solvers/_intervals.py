@@ -50,7 +50,7 @@ def refit_with_fixed_variable(
 
     Return the minimizer and its objective value, which is infinite if no feasible point was found.
     """
-    restricted = problem.with_fixed_variable(index, value)
+    restricted = problem.with_fixed_variables(np.arange(len(problem.lower)) == index, value)
     starts_in_bounds = [restricted.clip_to_bounds(start) for start in starts]
     best_start = min(starts_in_bounds, key=lambda x: np.nan_to_num(restricted.objective.value(x), nan=np.inf))
     run = DefaultSolver(restricted).run_algorithm(best_start, SHORT_RUN_STEPS)

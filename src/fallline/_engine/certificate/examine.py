@@ -88,13 +88,12 @@ def _check_far_values(
     budget: Budget, measurements: Measurements, finding: Finding, model: ActiveSetModel | None
 ) -> Finding:
     """Return the `finding`, unless the point lies on a plateau or an asymptote."""
-    problem, x, run = budget.problem, budget.x, budget.run
-    on_plateau = None if run is None else find_plateau(problem, x, measurements, finding, run)
+    on_plateau = find_plateau(budget, measurements, finding)
     if on_plateau is not None and not on_plateau.may_be_minimum:
         return on_plateau
 
     # A plateau of the value 0 may be an asymptote that has underflowed.
-    return find_asymptote(problem, x, measurements, finding, run, model) or finding
+    return find_asymptote(budget, measurements, finding, model) or finding
 
 
 def _test_other_variables(
@@ -109,8 +108,8 @@ def _test_other_variables(
     measurements, _, finding = _test_optimality(restricted, multipliers)
 
     # Nearer to the point, raising the other logits of a softmax would count as a further asymptote.
-    at_limit = edge.fix_variables(budget.problem, edge.far_x)
-    finding = find_asymptote(at_limit, edge.far_x, measurements, finding, budget.run) or finding
+    at_limit = dataclasses.replace(budget, problem=edge.fix_variables(budget.problem, edge.far_x), x=edge.far_x)
+    finding = find_asymptote(at_limit, measurements, finding, model=None) or finding
     measurements.flatness = flatness  # Restarts may move all variables.
     if not finding.may_be_minimum:
         return measurements, finding

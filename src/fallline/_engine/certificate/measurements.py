@@ -75,19 +75,13 @@ class Edge(NamedTuple):
         """The mask of the escaping and the idle variables."""
         return (self.signs != 0) | self.is_idle
 
-    def limits_in(self, problem: HostProblem) -> np.ndarray:
-        """Return the bounds toward which the variables escape, which are mostly infinite."""
-        return np.where(self.signs > 0, problem.upper, problem.lower)
-
     def pull_back(self, points: np.ndarray) -> np.ndarray:
         """Return these points with the escaping variables at `near_x`, from where a descent can move them inward."""
         return np.where(self.signs != 0, self.near_x, points)
 
     def fix_variables(self, problem: HostProblem, x: np.ndarray) -> HostProblem:
         """Return the problem of the other variables, with the escaping and the idle ones fixed at `x`."""
-        lower = np.where(self.is_undetermined, x, problem.lower)
-        upper = np.where(self.is_undetermined, x, problem.upper)
-        return dataclasses.replace(problem, lower=lower, upper=upper)
+        return problem.with_fixed_variables(self.is_undetermined, x)
 
     def bound_variables(self, problem: HostProblem, x: np.ndarray) -> HostProblem:
         """Return the problem in which no variable escapes beyond `x`, where only rounding noise is left to gain."""

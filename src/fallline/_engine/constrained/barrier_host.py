@@ -41,7 +41,7 @@ def barrier_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonit
         is_scaling_stale = np.any(run.slack_problem.scaling.sizes > _MAX_SCALING_ERROR * variable_sizes_of(final_x))
         if has_ended_infeasible and attempt == 0:
             # The point may be a maximum or a saddle of the violation, so the next attempt starts beside it.
-            next_start = _perturb_within_bounds(problem, final_x)
+            next_start = problem.draw_normal_point(final_x, _RESTART_DISTANCE * variable_sizes_of(final_x), seed=0)
         elif is_scaling_stale and attempt < _MAX_RESTARTS:
             next_start = final_x  # The next attempt scales the problem anew at this point.
         else:
@@ -53,12 +53,6 @@ def barrier_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonit
     value, stationarity, infeasibility = _compute_metrics(problem, polished_x, polished_multipliers)
     monitor(polished_x, value, stationarity, infeasibility, done=True)
     return polished_multipliers
-
-
-def _perturb_within_bounds(problem: HostProblem, x: np.ndarray) -> np.ndarray:
-    """Return a random point near `x` that is within the bounds. The random seed is fixed."""
-    offset = _RESTART_DISTANCE * variable_sizes_of(x) * np.random.default_rng(0).standard_normal(len(x))
-    return problem.clip_to_bounds(x + offset)
 
 
 def _compute_metrics(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> tuple[float, float, float]:

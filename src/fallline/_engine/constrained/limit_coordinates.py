@@ -6,6 +6,7 @@ axes are the multipliers, and the other axes are tangents. Errors are bounded en
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from typing import cast
 
@@ -75,6 +76,7 @@ def _find_supporting_normals(normals: np.ndarray, gradient: np.ndarray, rank_tol
     return weights > 0
 
 
+@dataclasses.dataclass(eq=False)
 class LimitCoordinates:
     """The derivatives at a `point` with respect to the slacks of independent `limits`, and to some `variables`.
 
@@ -84,27 +86,21 @@ class LimitCoordinates:
     - `multipliers`: the vector λ of the Lagrangian f + λᵀc, with an entry for every constraint.
     """
 
-    def __init__(
-        self,
-        problem: HostProblem,
-        point: Linearization,
-        objective_hessian: np.ndarray,
-        limits: ActiveLimits,
-        variables: np.ndarray,
-        lengths: np.ndarray,
-    ):
+    problem: HostProblem
+    point: Linearization
+    objective_hessian: np.ndarray
+    limits: ActiveLimits
+    variables: np.ndarray
+    lengths: np.ndarray
+
+    def __post_init__(self) -> None:
         """Form dz/dx for the coordinates z = (slacks of the `limits`, x[`variables`]), and invert it."""
-        self.problem = problem
-        self.point = point
-        self.objective_hessian = objective_hessian
-        self.limits = limits
-        self.variables = variables
-        self.lengths = lengths
+        point, limits, lengths = self.point, self.limits, self.lengths
         self.num_limits = len(limits.indices)
 
         identity = np.eye(len(point.x))
         limit_normals = np.vstack([identity, dense(point.jacobian)])[limits.indices] * limits.signs[:, None]
-        self.normals = np.vstack([limit_normals, identity[variables]])
+        self.normals = np.vstack([limit_normals, identity[self.variables]])
 
         # For an accurate inverse, the columns are scaled by the variables' `lengths`, and the rows to unit norm.
         row_norms = np.linalg.norm(self.normals * lengths, axis=1)

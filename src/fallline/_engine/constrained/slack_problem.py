@@ -92,7 +92,7 @@ def _estimate_objective_change(problem: HostProblem, x: np.ndarray, sizes: np.nd
     # At a stationary point the gradient gives no scale. So the value itself, and its rise toward a pseudorandom point
     # nearby, set a lower limit. A constraint with `keep_feasible` may forbid evaluating that point.
     nearby = problem.clip_to_bounds(x + _PROBE_DISTANCE * sizes * np.cos(np.arange(len(x)) ** 2))
-    rise = problem.objective.value(nearby) - value if problem.may_evaluate(nearby) else 0.0
+    rise = problem.value_if_allowed(nearby) - value
     finite_rise = abs(rise) if np.isfinite(rise) else 0.0
     min_change = max(1e-6 * abs(value), finite_rise) / len(x)
     return max(linear_change, min_change) if np.isfinite(value) else 1.0

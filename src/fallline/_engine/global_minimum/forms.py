@@ -105,7 +105,7 @@ class BatchEvaluator:
         once, else from one call for each point. The calls are added to the problem's count.
         """
         problem = self._problem
-        compiled_constraints = None
+        rows = None  # of the constraints' values, if compiled code has computed them
         if self._objective is not None:
             problem.objective.calls["value"] += len(points)
             values = self._objective(points)
@@ -113,19 +113,16 @@ class BatchEvaluator:
             problem.objective.calls["value"] += len(points)
             table = self._compiled(points)  # a row for each point: the objective, then the constraints
             values = np.asarray(table)[:, 0]
-            compiled_constraints = table[:, 1:]
+            rows = table[:, 1:]
         else:
             values = np.array([problem.objective.value(x) for x in points])
 
         constraints = problem.constraints
         if constraints is None:
             return values, np.zeros((len(points), 0))
-        constraint_values = compiled_constraints
-        if constraint_values is None:
-            constraint_values = np.array([constraints.function.values(x) for x in points])
-        return values, np.abs(
-            constraint_values - np.clip(constraint_values, constraints.lower_limits, constraints.upper_limits)
-        )
+        if rows is None:
+            rows = np.array([constraints.function.values(x) for x in points])
+        return values, np.abs(rows - np.clip(rows, constraints.lower_limits, constraints.upper_limits))
 
     def add_penalties(self, values: Values, violations: np.ndarray) -> Values:
         """Add an exact penalty for the violations to the values. Its weights are chosen at the first call."""

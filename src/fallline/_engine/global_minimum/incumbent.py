@@ -59,9 +59,10 @@ class Incumbent:
         deadline = spent() + seconds
         return DefaultSolver(self.solver.problem, step_callback=lambda *_: spent() > deadline)
 
-    def short_run_endpoints(self) -> list[np.ndarray]:
-        """The ends of the short runs, the lowest first."""
-        return [solved.run.x for solved in sorted(self._feasible_results, key=lambda solved: solved.run.value)]
+    @property
+    def ranked_results(self) -> list[Solved]:
+        """The feasible results of the local runs, the lowest first."""
+        return sorted(self._feasible_results, key=lambda solved: solved.run.value)
 
     def record(self, result: Solved) -> None:
         """Remember the result of a local run with a finite value. A feasible one may become the best point."""
@@ -73,7 +74,7 @@ class Incumbent:
         tolerance = max(
             _FEASIBILITY_FRACTION * default_tolerance(problem.machine_epsilon), 10 * problem.machine_epsilon
         )
-        if problem.constraints is None or problem.infeasibility(run.x) <= tolerance:
+        if problem.infeasibility(run.x) <= tolerance:
             self._feasible_results.append(result)
             self.keep_if_lower(run.x, run.value)
         else:
@@ -128,6 +129,4 @@ class Incumbent:
 
     def distinct_minima(self, best: Solved) -> tuple[Certificate, ...]:
         """The certificates of the distinct minima: that of `best`, and then the lowest first."""
-        return list_minima(
-            [best, *sorted(self._feasible_results, key=lambda solved: solved.run.value)], self._is_same_point
-        )
+        return list_minima([best, *self.ranked_results], self._is_same_point)

@@ -17,33 +17,29 @@ from ..solver import DefaultSolver
 __all__ = ["conclude_run"]
 
 
-def conclude_run(solver: DefaultSolver, best_result: Solved, proof: Proof, *, was_interrupted: bool) -> Solved:
+def conclude_run(solver: DefaultSolver, result: Solved, proof: Proof, *, was_interrupted: bool) -> Solved:
     """Give the best local solution the status of the whole global run, and a certificate if it has none.
 
     A complete `proof` makes the solution a global minimum. `was_interrupted` says that the user has stopped the run.
     """
     has_feasible_point = proof.value != np.inf  # The proof's value stays infinite until a feasible point is found.
-    local_ending = best_result.termination
     if was_interrupted and not proof.is_complete:
-        result = _with_status(best_result, Ending.INTERRUPTED, cause="")
+        ending, cause = Ending.INTERRUPTED, ""
     elif not has_feasible_point:
-        result = _with_status(best_result, Ending.INFEASIBLE, cause="no feasible point was found")
+        ending, cause = Ending.INFEASIBLE, "no feasible point was found"
     elif proof.is_complete:
-        result = _with_status(_with_proof(solver, best_result, proof), Ending.CONVERGED, cause="")
-    elif local_ending is Ending.INTERRUPTED:  # not by the user, but by the time limit of a local run
-        result = _with_status(best_result, Ending.UNCERTIFIED, cause="the time limit has ended the default solver")
+        result = _with_proof(solver, result, proof)
+        ending, cause = Ending.CONVERGED, ""
+    elif result.termination is Ending.INTERRUPTED:  # not by the user, but by the time limit of a local run
+        ending, cause = Ending.UNCERTIFIED, "the time limit has ended the default solver"
     else:
-        result = _with_status(best_result, local_ending, cause=best_result.run.status.cause)
+        ending, cause = result.termination, result.run.status.cause
 
+    status = dataclasses.replace(result.run.status, code=np.int32(ending), cause=cause, test=np.int32(NO_STOPPING_RULE))
+    result = result._replace(run=result.run._replace(status=status))
     if result.certificate is not None:
         return result
     return result._replace(certificate=_inconclusive_certificate(solver, result))
-
-
-def _with_status(result: Solved, ending: Ending, cause: str) -> Solved:
-    status = dataclasses.replace(result.run.status, code=np.int32(ending), cause=cause, test=np.int32(NO_STOPPING_RULE))
-    run = result.run._replace(status=status)
-    return result._replace(run=run)
 
 
 def _inconclusive_certificate(solver: DefaultSolver, best_result: Solved) -> Certificate:

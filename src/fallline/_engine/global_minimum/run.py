@@ -240,7 +240,7 @@ class _GlobalRun:
         # passed, and no single run may take longer than the whole budget.
         budget_seconds = max(_MIN_SHORT_RUN_SECONDS, _LOCAL_SOLVER_FRACTION * self._elapsed_seconds)
         deadline = self._elapsed_seconds + budget_seconds
-        for start in [*incumbent.short_run_endpoints()[:MAX_MINIMA], *starts[:MAX_MINIMA]]:
+        for start in [*(solved.run.x for solved in incumbent.ranked_results[:MAX_MINIMA]), *starts[:MAX_MINIMA]]:
             # Until a feasible point is known, the deadline is waived, and each run is treated like the main run.
             has_feasible_point = incumbent.x is not None
             if self._must_stop() or (has_feasible_point and self._elapsed_seconds > deadline):

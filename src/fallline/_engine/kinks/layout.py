@@ -36,6 +36,12 @@ class KinkLayout:
             results.append(np.broadcast_to(function(block.slopes, rows), rows.shape).ravel())
         return np.concatenate(results)
 
+    def select(self, mask: np.ndarray) -> KinkLayout:
+        """Return the layout of the kinks whose entries a mask selects."""
+        pairs = zip(self.blocks, np.split(mask, self._block_ends), strict=True)
+        blocks = [Block(b.slopes, int(part.sum()) // b.gap_length, b.gap_length) for b, part in pairs if part.any()]
+        return KinkLayout(blocks)
+
     def max_per_kink(self, flat: np.ndarray) -> np.ndarray:
         """Replace each entry by the largest entry of its kink."""
         return self.map_blocks(lambda _, rows: rows.max(axis=1, keepdims=True), flat)

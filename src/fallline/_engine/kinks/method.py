@@ -206,7 +206,7 @@ class _MethodOfMultipliers:
         self.last_exact_value = problem.objective.value(x)
         if not self.last_exact_value < self.stage.best_value:
             return
-        if problem.constraints is None or problem.infeasibility(x) <= self.constraint_tolerance:
+        if problem.infeasibility(x) <= self.constraint_tolerance:
             self.stage.best_point = x
             self.stage.best_value = self.last_exact_value
 

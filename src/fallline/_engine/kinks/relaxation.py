@@ -55,7 +55,7 @@ class _RelaxedFunction(Compiled):
     """A relaxed function. Its runs take many steps, for which a dense Hessian of thousands of variables is too slow."""
 
     def has_matrices(self, x: np.ndarray) -> bool:
-        return self.n <= MAX_SMALL_PROBLEM_SIZE or self._get_colorings(x)[1] is not None
+        return self.n <= MAX_SMALL_PROBLEM_SIZE or self.has_sparse_curvature(x)
 
 
 class _FunctionWithKinks:

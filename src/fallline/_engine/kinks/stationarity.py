@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 
 from ...core.tracing._relaxed_program import INFINITY_SUBSTITUTE
-from ...core.tracing._slope_sets import Block, SubgradientSet
+from ...core.tracing._slope_sets import SubgradientSet
 from ..problem.least_norm import LeastNormSolver, inverse_row_sizes
 from ..problem.matrices import Matrix, as_csr, scaled, stacked, submatrix
 from ..problem.problem import HostProblem
@@ -72,7 +72,7 @@ class StationarityEquations:
         # Drop the kinks that have no unknown θ, but keep all arguments of the other kinks. Among the kept arguments,
         # `is_free` marks the unknown θ: in max(a, b, c) with a = b > c, all three are kept, and a and b are free.
         is_kept_argument = layout.max_per_kink(is_on_kink)
-        self.layout = _restrict_layout(layout, is_kept_argument)
+        self.layout = layout.select(is_kept_argument)
         self.is_free = is_on_kink[is_kept_argument]
 
         # Scale the equations ∂L/∂xᵢ = 0 by `row_scales`, and the unknowns by `unknown_scales`. The transposed Jacobian
@@ -272,11 +272,3 @@ class StationarityEquations:
             reflection = 2 * solution - iterate
             iterate = iterate + self._project_onto_sets(reflection, margin) - solution
         return feasible_point, False, margin
-
-
-def _restrict_layout(layout: KinkLayout, is_involved: np.ndarray) -> KinkLayout:
-    """The layout of the kinks whose entries a mask selects."""
-    ends = np.cumsum([block.num_kinks * block.gap_length for block in layout.blocks])[:-1]
-    pairs = zip(layout.blocks, np.split(is_involved, ends), strict=True)
-    blocks = [Block(b.slopes, int(mask.sum()) // b.gap_length, b.gap_length) for b, mask in pairs if mask.any()]
-    return KinkLayout(blocks)

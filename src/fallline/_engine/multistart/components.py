@@ -15,7 +15,7 @@ import numpy as np
 from ..problem.problem import HostProblem
 from .scattered_components import guess_scattered_components
 
-__all__ = ["Components", "find_components", "index_arrays", "value_if_allowed"]
+__all__ = ["Components", "find_components", "index_arrays"]
 
 _MAX_TESTS_PER_LENGTH = 150  # sets of axes: all of up to three axes in a network with three equal hidden layers
 _MAX_TESTS = 400  # values in all, which cost about one descent
@@ -63,11 +63,6 @@ def index_arrays(problem: HostProblem) -> list[np.ndarray]:
     return [array for array in arrays if array.size]
 
 
-def value_if_allowed(problem: HostProblem, x: np.ndarray) -> float:
-    """Return the objective at `x`, or NaN where a constraint forbids its evaluation."""
-    return problem.objective.value(x) if problem.may_evaluate(x) else np.nan
-
-
 def find_components(problem: HostProblem) -> list[Components]:
     """Return the sets of exchangeable components: one for a mixture, and one for each hidden layer of a network."""
     test = _SymmetryTest(problem)
@@ -111,7 +106,7 @@ class _SymmetryTest:
         problem = self._problem
         x = problem.clip_to_bounds(x)
         if self._last_value[0] != x.tobytes():
-            self._last_value = x.tobytes(), value_if_allowed(problem, x)
+            self._last_value = x.tobytes(), problem.value_if_allowed(x)
         _, value = self._last_value
 
         # A component with fixed variables, such as a reference class, cannot change places.
@@ -124,7 +119,7 @@ class _SymmetryTest:
             return False
 
         self.count += 1
-        difference = abs(value_if_allowed(problem, permuted) - value)
+        difference = abs(problem.value_if_allowed(permuted) - value)
         return bool(difference <= _SAME_VALUE_IN_EPSILONS * problem.machine_epsilon * abs(value) < np.inf)
 
 

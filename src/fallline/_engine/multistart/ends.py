@@ -106,7 +106,7 @@ def end_of_run(problem: HostProblem, run: Run) -> End:
     metrics = np.array([run.measures[name] for name in metric_names_of(problem)], np.float64)
     if run.status.ending is Ending.DIVERGED or not np.isfinite(metrics).all():
         kind = EndKind.DIVERGED
-    elif problem.constraints and not problem.infeasibility(run.x) <= default_tolerance(problem.machine_epsilon):
+    elif not problem.infeasibility(run.x) <= default_tolerance(problem.machine_epsilon):
         kind = EndKind.INFEASIBLE
     else:
         kind = EndKind.SETTLED if run.status.ending is Ending.CONVERGED else EndKind.UNFINISHED
@@ -126,7 +126,7 @@ def free_gradient(problem: HostProblem, x: np.ndarray, gradient: np.ndarray) -> 
     """Return the gradient at `x` with zeros for the variables that a bound holds."""
     if not problem.is_bounded:
         return gradient
-    return np.where(Box(problem.lower, problem.upper).is_free(x, gradient), gradient, 0)
+    return Box(problem.lower, problem.upper).projected_gradient(x, gradient)
 
 
 def falls_without_bound(problem: HostProblem, end: End) -> bool:

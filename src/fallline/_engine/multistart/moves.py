@@ -8,7 +8,7 @@ import numpy as np
 
 from ..problem.active_set import variable_sizes_of
 from ..problem.problem import HostProblem
-from .components import Components, index_arrays, value_if_allowed
+from .components import Components, index_arrays
 from .hops import hop
 from .starts import draw_starts
 
@@ -45,15 +45,16 @@ class Moves:
         self._start = problem.flat_start
 
         self._arrays = index_arrays(problem)
+        self._tables = [table for group in components for table in group.tables]
         self._start_spread, self.scales = self._measure_start_and_scales(minimum)
 
         # Equal initial components, as in a start of zeros, do not show how the user would draw others.
-        is_varied = any(self._start_spread[table].any() for group in components for table in group.tables)
+        is_varied = any(self._start_spread[table].any() for table in self._tables)
         self.has_equal_start = bool(components) and not is_varied
         self._center = minimum if self.has_equal_start else self._start
-        if not is_varied:
-            self._start_spread = np.where(self._start_spread > 0, self._start_spread, self.scales)
         self._hop_spread = np.where(self._start_spread > 0, self._start_spread, self.scales)
+        if not is_varied:
+            self._start_spread = self._hop_spread
         self.widening = 1.0
         self._last_spread = np.zeros(0), np.zeros(0)  # a minimum, which many moves leave from, and its spread
 
@@ -64,9 +65,8 @@ class Moves:
     def learn_scales(self, inverse_curvatures: np.ndarray) -> None:
         """Move the ratios of the `scales` halfway to those that precondition a descent with these curvatures."""
         widths = np.sqrt(inverse_curvatures)
-        for group in self.components:
-            for table in group.tables:
-                widths[table] = np.median(widths[table], axis=0)
+        for table in self._tables:
+            widths[table] = np.median(widths[table], axis=0)
         factors = np.sqrt(widths / self.scales)
         if np.all(np.isfinite(factors) & (factors > 0)):
             self.scales = self.scales * factors / np.median(factors)
@@ -82,7 +82,7 @@ class Moves:
             return self._keep_in_domain(self._start, wide_draw)
 
         x = self._center.copy()
-        tables = self._arrays if kind == "shuffled" else [table for group in self.components for table in group.tables]
+        tables = self._arrays if kind == "shuffled" else self._tables
         for table in map(np.atleast_1d, tables):
             x[table] = x[random.permutation(table)]
         noise = self.widening * (_BIRTH_NOISE if tables else 1.0)
@@ -108,7 +108,7 @@ class Moves:
         if random.random() < 0.5:
             return self._keep_in_domain(x, self._propose(x, spread, random))
         proposals = [self._propose(x, spread, random) for _ in range(_NUM_PROPOSALS)]
-        values = np.array([value_if_allowed(self.problem, proposal) for proposal in proposals])
+        values = np.array([self.problem.value_if_allowed(proposal) for proposal in proposals])
         lowest = np.argmin(np.where(np.isfinite(values), values, np.inf))
         return proposals[lowest] if np.isfinite(values[lowest]) else self._keep_in_domain(x, proposals[lowest])
 
@@ -138,9 +138,8 @@ class Moves:
         distance[has_stayed_at_zero] = 1
 
         factors = np.ones(len(minimum))
-        for group in self.components:
-            for table in group.tables:
-                factors[table] = _COMPONENT_SPREAD_FACTOR
+        for table in self._tables:
+            factors[table] = _COMPONENT_SPREAD_FACTOR
 
         rounding = _MIN_SPREAD_IN_ROUNDING_ERRORS * epsilon * np.abs(self._start)
         start_spread = self._measure_spread(self._start)
@@ -156,9 +155,8 @@ class Moves:
         for array in self._arrays:
             # One flat vector may hold variables of very different units.
             spread[array] = np.minimum(_robust_deviation(x[array.ravel()]), variable_sizes_of(x[array]))
-        for group in self.components:
-            for table in group.tables:
-                spread[table] = _robust_deviation(x[table])
+        for table in self._tables:
+            spread[table] = _robust_deviation(x[table])
         return spread
 
     def _reflect_at_bounds(self, x: np.ndarray) -> np.ndarray:
@@ -170,7 +168,7 @@ class Moves:
         """Shorten the move from `origin` to `x` until the objective is defined at its end."""
         x = self._reflect_at_bounds(x)
         for _ in range(_MAX_HALVINGS):
-            if np.isfinite(value_if_allowed(self.problem, x)):
+            if np.isfinite(self.problem.value_if_allowed(x)):
                 return x
             x = self.problem.clip_to_bounds((origin + x) / 2)
         return origin

@@ -16,6 +16,7 @@ from ...core.results.certificate import Certificate
 from ...core.results.status import Ending
 from ...core.running._job import current_team
 from ..account import count_work, logging_stage
+from ..answer import Answer
 from ..loop import Run, metric_names_of
 from ..problem.problem import HostProblem
 from ..solved import Solved
@@ -30,20 +31,11 @@ from .rounds import Rounds
 from .search import Search
 from .starts import draw_starts, flatten_starts, make_point_comparison
 
-__all__ = ["MAX_MINIMA", "Searched", "list_minima", "plan_search", "solve_from_starts"]
+__all__ = ["MAX_MINIMA", "list_minima", "plan_search", "solve_from_starts"]
 
 _MAX_VARIABLES_FOR_DRAWS = 20  # With more, a wide draw hardly ever lands in a good basin.
 _MAX_DRAWS = 20_000  # They are held in memory. A longer search goes on with chains, which also draw their starts.
 _MAX_ENDS_OF_STARTS = 200  # Many of them may turn out to lie in one flat valley.
-
-
-class Searched(NamedTuple):
-    """The `best` solution of a search, the certificates of its distinct `minima`, and how far to trust it."""
-
-    best: Solved
-    minima: tuple[Certificate, ...] = ()
-    record: Multistart | None = None
-    warnings: tuple[str, ...] = ()
 
 
 class _Plan(NamedTuple):
@@ -79,13 +71,13 @@ def plan_search(solver: DefaultSolver, starts: PyTree) -> _Plan:
 
 
 @np.errstate(all="ignore")
-def solve_from_starts(solver: DefaultSolver, plan: _Plan, rounds: Rounds) -> Searched:
+def solve_from_starts(solver: DefaultSolver, plan: _Plan, rounds: Rounds) -> Answer:
     """Minimize from the problem's initial point, and search for a lower minimum as `plan_search` has planned it."""
     problem = solver.problem
     first = FirstRun(solver)
     before_search = first.solved
     if before_search.termination in STOPPED:
-        return Searched(before_search)
+        return Answer(solver, before_search)
 
     is_same_point = make_point_comparison(plan.starts)
     max_ends = _MAX_ENDS_OF_STARTS if plan.has_other_starts else MAX_MINIMA
@@ -98,7 +90,7 @@ def solve_from_starts(solver: DefaultSolver, plan: _Plan, rounds: Rounds) -> Sea
                 rounds.forms, findings, first_work, plan.starts[1:], plan.num_starts, solver.steps, plan.seed
             )
         if loop.stop_reason:
-            return Searched(before_search)
+            return Answer(solver, before_search)
     source = chains or GivenStarts(findings, plan.starts[1:], solver.steps)
     with logging_stage(problem, "search"):
         search_run = Search(solver, findings, source, rounds, plan.num_starts).run(before_search.run)
@@ -132,7 +124,7 @@ def solve_from_starts(solver: DefaultSolver, plan: _Plan, rounds: Rounds) -> Sea
 
     record = findings.summarize(best.run.value, plan.num_starts)
     warnings = _list_warnings(record, chains) + rounds.warnings
-    return Searched(best, list_minima(solutions, is_same_point), record, warnings)
+    return Answer(solver, best, list_minima(solutions, is_same_point), record, warnings)
 
 
 def _choose_best(solutions: list[Solved], findings: Findings) -> Solved:

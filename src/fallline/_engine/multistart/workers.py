@@ -21,7 +21,6 @@ from ..problem.interacting_rows import find_blocked_rows
 from ..problem.problem import HostProblem
 from ..problem.specification import ProblemSpec, open_host_problem
 from ..problem.widening import widen_problem
-from .components import value_if_allowed
 from .descents import Outcome, Trial, descend
 from .forms import ProblemForms, count_separately
 
@@ -70,7 +69,7 @@ def evaluate_endpoints(problem: HostProblem, trial: Trial, outcome: Outcome) -> 
 
     def evaluate(x: np.ndarray) -> list[float]:
         constraint_values = () if problem.constraints is None else problem.constraints.function.values(x)
-        return [value_if_allowed(count_separately(problem), x), *constraint_values]
+        return [count_separately(problem).value_if_allowed(x), *constraint_values]
 
     points = [trial.start, outcome.end.x] if outcome.end.is_valid else [trial.start]
     with tolerating_trial_errors():  # The descent has counted the errors at these points.

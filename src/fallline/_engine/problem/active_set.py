@@ -187,8 +187,7 @@ class ActiveSetModel:
             return False
 
         # Stop if the objective is defined on the bounds. `keep_if_defined` returns `x` itself only if it is not.
-        accepted_x = problem.keep_if_defined(x, snapped_x)
-        if accepted_x is not x:
+        if problem.keep_if_defined(x, snapped_x) is not x:
             return False
         return self._is_minimum_beside_bound(snapped_x, thresholds)
 

@@ -6,6 +6,7 @@ import copy
 import functools
 import math
 from collections.abc import Callable
+from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -34,6 +35,7 @@ from .programs import (
     DifferentiationMode,
     OutputFunction,
     ProgramSignature,
+    SharedSlots,
     forward_mode,
     forward_over_forward,
     forward_over_reverse,
@@ -69,17 +71,11 @@ _PROBE_STEP = 1e-2  # relative; it changes each gradient entry that depends on t
 _MAX_SHORT_COLUMN = 40  # entries; the widest common stencil has 27
 _NUM_PROBED_COLUMNS = 5  # their median is that of a typical column, also if one is dense
 
+_Fallback = TypeVar("_Fallback")
 
-@functools.lru_cache(maxsize=16)
-def _shared_colorings(signature: ProgramSignature, data_digest: str) -> list[tuple[Coloring | None, Coloring | None]]:
-    """The place for the colorings, which are detected once for all functions with the same code and the same data."""
-    return []
-
-
-@functools.lru_cache(maxsize=32)
-def _shared_work(signature: ProgramSignature) -> list[DerivativeWork]:
-    """The place for the work of a program: a list that is empty or holds it."""
-    return []
+# Colorings are detected once for all functions with the same code and data, and the work once for each program.
+_shared_colorings = SharedSlots[tuple[Coloring | None, Coloring | None]](max_keys=16)
+_shared_work = SharedSlots[DerivativeWork](max_keys=32)
 
 
 class Compiled(Function):
@@ -242,7 +238,7 @@ class Compiled(Function):
 
     @functools.cached_property
     def _traced_work(self) -> DerivativeWork:
-        cache = _shared_work(self.signature)
+        cache = _shared_work.find(self.signature)
         if not cache:
             cache.append(estimate_derivative_work(self.signature.call, self.data, np.zeros(self.n, self.dtype)))
         return cache[0]
@@ -471,7 +467,7 @@ class Compiled(Function):
         """
         if self.is_scalar:
             return None
-        coloring, _hessian_coloring = self._get_colorings(x)
+        coloring, _hessian_coloring = self.detect_sparsity(x)
         if coloring is None:
             return None
 
@@ -566,11 +562,8 @@ class Compiled(Function):
     # ---- second derivatives ------------------------------------------------------------------------
 
     def _pad_weights(self, weights: np.ndarray) -> np.ndarray:
-        return (
-            weights
-            if self.num_outputs == self.padded_size
-            else np.concatenate([weights, np.zeros(self.padded_size - self.num_outputs)])
-        )
+        padding = self.padded_size - self.num_outputs
+        return np.concatenate([weights, np.zeros(padding)]) if padding else weights
 
     def _curvature_products(self, x: np.ndarray, weights: np.ndarray, seeds: np.ndarray) -> np.ndarray | None:
         """Multiply the Hessian of Σ weightsᵢ · outputᵢ at `x` with each vector in the rows of `seeds`.
@@ -591,10 +584,7 @@ class Compiled(Function):
             result = self._run_in_blocks(forward_over_forward, x, seeds, padded_weights)
             if result is not None:
                 self._note_method("second derivatives in forward mode")
-        if result is None:
-            return None
-        _, products = result
-        return products
+        return None if result is None else result[1]
 
     def _exact_curvature(self, x: np.ndarray, weights: np.ndarray) -> Matrix | None:
         """Return the Hessian of the weighted sum of the outputs at `x` from JAX, as a sparse matrix if possible.
@@ -609,7 +599,7 @@ class Compiled(Function):
             return products
 
         # With a coloring of its sparsity pattern, one product for each color determines the Hessian.
-        _jacobian_coloring, coloring = self._get_colorings(x)
+        _jacobian_coloring, coloring = self.detect_sparsity(x)
         if coloring is not None:
             if self.serves_descent:
                 self._note_method("sparse Hessian")
@@ -632,7 +622,7 @@ class Compiled(Function):
         has_few_cheap_rows = self.n <= _MAX_BATCHED_ROWS and not self.serves_descent
         if has_small_arrays or has_few_cheap_rows or self.gains_from_blocks:
             return self._curvature_products(x, weights, _identity(self.n))
-        hessian_times = self._exact_products(x, weights)
+        hessian_times = self._exact_products(x, weights, fallback=lambda _: None)
         rows = [hessian_times(unit_vector) for unit_vector in _identity(self.n)]
         return None if rows[0] is None else np.array(rows)
 
@@ -691,19 +681,15 @@ class Compiled(Function):
 
     def products(self, x: np.ndarray, weights: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
         """Return the map v ↦ Hv for the Hessian H of weights · F, by differences if JAX has no second derivatives."""
-        exact = self._exact_products(x, weights)
+        return self._exact_products(x, weights, fallback=lambda v: self._gradient_differences.products(x, weights)(v))
 
-        def product(v: np.ndarray) -> np.ndarray:
-            image = exact(v)
-            return self._gradient_differences.products(x, weights)(v) if image is None else image
-
-        return product
-
-    def _exact_products(self, x: np.ndarray, weights: np.ndarray) -> Callable[[np.ndarray], np.ndarray | None]:
+    def _exact_products(
+        self, x: np.ndarray, weights: np.ndarray, fallback: Callable[[np.ndarray], _Fallback]
+    ) -> Callable[[np.ndarray], np.ndarray | _Fallback]:
         """Return the map v ↦ Hv, where H is the Hessian of the weighted sum of the outputs at `x`.
 
-        The map returns None if JAX has no second derivatives. For a large function, the gradient is linearized once, so
-        that later products need not evaluate the gradient again.
+        The map returns `fallback(v)` if JAX has no second derivatives. For a large function, the gradient is linearized
+        once, so that later products need not evaluate the gradient again.
         """
 
         @functools.cache
@@ -715,14 +701,14 @@ class Compiled(Function):
                 self.signature, self.data, x.astype(self.dtype), self._pad_weights(weights).astype(self.dtype)
             )
 
-        def product(v: np.ndarray) -> np.ndarray | None:
+        def product(v: np.ndarray) -> np.ndarray | _Fallback:
             linear_map = linearize()
             if linear_map is not None:
                 check_interruption()
                 self.num_products += 1
                 return linear_map(v)
             rows = self._curvature_products(x, weights, v[None])  # products with a block of one vector
-            return None if rows is None else rows[0]
+            return fallback(v) if rows is None else rows[0]
 
         return product
 
@@ -741,18 +727,14 @@ class Compiled(Function):
         return not self.has_large_fill_in and (is_small or self.has_sparse_curvature(x))
 
     def has_sparse_curvature(self, x: np.ndarray) -> bool:
-        return self._get_colorings(x)[1] is not None
+        return self.detect_sparsity(x)[1] is not None
 
-    def detect_sparsity(self, x: np.ndarray) -> None:
-        """Detect the patterns now, so that functions `with_data` share them."""
-        self._get_colorings(x)
-
-    def _get_colorings(self, x: np.ndarray) -> tuple[VerifiedColoring | None, VerifiedColoring | None]:
-        """The colorings of the Jacobian and of the curvature, each None where that matrix is dense."""
+    def detect_sparsity(self, x: np.ndarray) -> tuple[VerifiedColoring | None, VerifiedColoring | None]:
+        """The colorings of the Jacobian and of the curvature, or None if dense. Later copies `with_data` share them."""
         if self._colorings is None:
             if not self._may_detect_sparsity:
                 return None, None
-            cache = _shared_colorings(self.signature, fingerprint(*self.data))
+            cache = _shared_colorings.find(self.signature, fingerprint(*self.data))
             if not cache:
                 cache.append(self._detect_colorings(x))
             jacobian, curvature = cache[0]
@@ -766,12 +748,8 @@ class Compiled(Function):
     @property
     def has_large_fill_in(self) -> bool:
         if self.fill_test_point is not None and self._may_detect_sparsity:
-            exact = self._exact_products(self.draw_nearby_point(self.fill_test_point), np.ones(1))
-
-            def multiply(v: np.ndarray) -> np.ndarray:
-                image = exact(v)
-                return np.zeros(self.n) if image is None else image
-
+            point = self.draw_nearby_point(self.fill_test_point)
+            multiply = self._exact_products(point, np.ones(1), fallback=lambda _: np.zeros(self.n))
             self._prefers_products = prefers_products(multiply, self.n)
             self.fill_test_point = None
         return self._prefers_products
@@ -871,12 +849,8 @@ class Compiled(Function):
         values = self.values_without_derivatives(x)
         counts = []
         for i in np.random.default_rng(1).integers(self.n, size=_NUM_PROBED_COLUMNS):
-            point = x + np.eye(1, self.n, i)[0] * 1e-3 * max(abs(x[i]), 1)
-            counts.append(
-                np.count_nonzero(
-                    self.values_without_derivatives(self._value_differences.clip_to_bounds(point)) != values
-                )
-            )
+            point = np.clip(x + np.eye(1, self.n, i)[0] * 1e-3 * max(abs(x[i]), 1), *self._bounds)
+            counts.append(np.count_nonzero(self.values_without_derivatives(point) != values))
         return bool(np.median(counts) <= MAX_SPARSE_DENSITY * self.num_outputs)
 
 

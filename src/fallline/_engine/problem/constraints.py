@@ -212,11 +212,7 @@ def _numerical_constraint(
     n = len(variables.lower)
     jacobian = constraint.jacobian
     hessian = constraint.hessian
-    flattener = Flattener(variables.template)
-
-    def to_user_point(x: np.ndarray) -> PyTree:
-        """Convert a flat vector to a pytree of arrays, and then to the form of the user's point."""
-        return variables.rebuild(flattener.unflatten(x))
+    to_user_point = variables.make_point_converter()
 
     try:
         # Send the initial point through the same conversion as all later points.

@@ -41,23 +41,18 @@ from .functions import Function
 from .objectives import Loss, Scalar, Squares
 from .passes import read_in_passes
 from .problem import HostProblem, Statistics, Variables
+from .programs import SharedSlots
 from .route import HessianCost
 from .row_sums import split_into_blocks
 
-__all__ = ["check_given", "compile_scalar_objective", "host_problem", "of_oracles", "real_vector", "robust_loss"]
+__all__ = ["check_given", "compile_scalar_objective", "host_problem", "real_vector", "robust_loss"]
 
-_PADDED_LENGTHS = (
-    256,
-    1024,
-    2048,
-    4096,
-    8192,
-    16384,
-    32768,
-)  # to which data are padded, so that fits share compiled code
+_PADDED_LENGTHS = (256, 1024, 2048, 4096, 8192, 16384, 32768)  # of padded data, so that fits share compiled code
 _MAX_QUICK_DETECTION_WORK = 2e9  # array entries, which take about as long as loading the detector
 _MAX_SMALL_FIT_PARAMETERS = 100  # A larger fit is rarely read one parameter at a time.
 _DATA_FIELDS = ("inputs", "targets", "sigma", "sigma_x")  # the fields of `Residuals` with an entry for each point
+_resized_programs = SharedSlots[Callable[..., PyTree]](max_keys=32)  # a model's traces at other lengths of the data
+
 _AuxFunction = Callable[[np.ndarray], PyTree]
 """Returns the auxiliary output of the user's function at a flat point."""
 
@@ -81,7 +76,7 @@ def host_problem(problem: Problem, variables: Variables, *, judge: CostJudge | N
         compute_aux = _no_aux
     elif isinstance(problem, Oracles):  # The user has given the derivatives.
         jax_problem = problem
-        objective = _objective_from_oracles(problem, x, lower, upper)
+        objective = Scalar(_function_from_oracles(problem, x, lower, upper))
         compute_aux = _no_aux
         cost = None
         if isinstance(problem, TorchProblem) and judge.allows_descent:
@@ -89,7 +84,6 @@ def host_problem(problem: Problem, variables: Variables, *, judge: CostJudge | N
     else:
         jax_problem, objective, compute_aux, cost = _compile_or_difference(problem, variables, judge)
     prepared = None if jax_problem is None else PreparedProblem(jax_problem, x, rebuild, user_problem=problem)
-    statistics = _describe_statistics(problem)
 
     # Checkpoints identify a problem by its data. Unless a compiled function exposes the data, they are listed here.
     data = None
@@ -103,7 +97,7 @@ def host_problem(problem: Problem, variables: Variables, *, judge: CostJudge | N
         template=x,
         rebuild=rebuild,
         lower_bound=None if problem.lower_bound is None else float(problem.lower_bound),
-        statistics=statistics,
+        statistics=_describe_statistics(problem),
         traced=lambda: prepared,
         aux=compute_aux,
         data=data,
@@ -123,16 +117,6 @@ def _describe_statistics(problem: Problem) -> Statistics | None:
 
 def _no_aux(x: np.ndarray) -> None:
     return None
-
-
-def _objective_from_oracles(problem: Oracles, x: PyTree, lower: np.ndarray, upper: np.ndarray) -> Scalar:
-    """Return the objective of functions that the user has given with their derivatives, after checking those."""
-    form = Flattener(x)
-    if type(problem) is Oracles:
-        check_given(HostObjective(problem.functions, form), form.flatten(x).astype(np.float64), lower, upper)
-    else:
-        problem.check(x)
-    return Scalar(of_oracles(problem, form, lower, upper))
 
 
 def _compile_or_difference(
@@ -319,17 +303,13 @@ def _compile_objective(
             function.serves_descent = True
             if not has_uneven_sparse_rows(declared_problem):  # Each block would need room for the longest rows.
                 function = split_into_blocks(function, declared_problem, x, rebuild)
-            objective = Scalar(function)
-            objective.as_squares = squares if is_fit else None
-            return objective, cost
+            return Scalar(function, as_squares=squares if is_fit else None), cost
 
     factor_fills_in = tests_fill and compile_value().has_large_fill_in
     if squares is not None and not factor_fills_in and squares.function.has_matrices(start):
         squares.function.is_smooth = is_smooth
         return squares, None
-    objective = Scalar(compile_value())
-    objective.as_squares = squares if is_fit else None
-    return objective, None
+    return Scalar(compile_value(), as_squares=squares if is_fit else None), None
 
 
 def _suits_gauss_newton(squares: Squares | None, start: np.ndarray) -> bool:
@@ -440,7 +420,7 @@ def _resize_data(
     # An earlier call may have verified the model's trace at the new length. The cache is a list that is either empty or
     # holds that one trace.
     traced_model: Any = traced_problem.model
-    cache = _resized_program_cache(traced_model, length)
+    cache = _resized_programs.find(traced_model, length)
     if cache:
         return traced_problem.replaced(**resize_fields(), model=cache[0])
 
@@ -465,12 +445,6 @@ def _resize_data(
     return traced_problem.replaced(**resized_data, model=cache[0])
 
 
-@functools.lru_cache(maxsize=32)
-def _resized_program_cache(program: Any, length: int) -> list[Any]:
-    """Return the cache of a program's trace at another length of the data: a list that is empty or holds that trace."""
-    return []
-
-
 # ---- functions of NumPy ------------------------------------------------------------------------------
 
 
@@ -483,13 +457,10 @@ def _numerical_objective(
 
     Return the objective, and the function that computes the auxiliary output.
     """
-    x, rebuild, lower, upper, _ = variables
-    flattener = Flattener(x)
+    x, _, lower, upper, _ = variables
+    to_point = variables.make_point_converter()
     start = variables.flat_start
     errors = []
-
-    def to_point(flat_x: np.ndarray) -> PyTree:
-        return rebuild(flattener.unflatten(flat_x))
 
     if isinstance(problem, Objective):
         value = problem.value  # Equinox takes longer to bind a method than a small function takes to run.
@@ -530,13 +501,18 @@ def _numerical_squares(
     return _make_squares_objective(problem, function)
 
 
-def of_oracles(problem: Oracles, form: Flattener, lower: np.ndarray, upper: np.ndarray) -> Numerical:
-    """Wrap the user's value, gradient and Hessian–vector product as a NumPy function with a single output.
+def _function_from_oracles(problem: Oracles, point: PyTree, lower: np.ndarray, upper: np.ndarray) -> Numerical:
+    """Check the user's value, gradient and Hessian–vector product at a `point`, and wrap them as a NumPy function.
 
-    `problem` holds these functions, the "oracles". `form` converts between the user's points and flat vectors. The
-    result supplies any missing derivatives by finite differences within the bounds.
+    `problem` holds these functions, the "oracles". The result has a single output, and supplies any missing
+    derivatives by finite differences within the bounds.
     """
     user_functions = problem.functions
+    form = Flattener(point)
+    if type(problem) is Oracles:
+        check_given(HostObjective(user_functions, form), form.flatten(point).astype(np.float64), lower, upper)
+    else:
+        problem.check(point)
     flat_objective = HostObjective(user_functions, form)
 
     def values(x: np.ndarray) -> np.ndarray:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import collections
-import contextlib
 from collections.abc import Callable, Hashable
 
 import numpy as np
@@ -18,12 +16,12 @@ from ...core.tracing.fingerprint import fingerprint
 from ...core.tracing.program import StaticPart
 from .compiled import Compiled
 from .problem import Variables
+from .programs import SharedSlots
 from .swallowed_errors import swallows_tracing_error
 
 __all__ = ["trace_matches_plain_calls"]
 
-_MAX_VERIFIED_FUNCTIONS = 32  # as many problems as keep their compiled code
-_verified_functions: collections.OrderedDict[Hashable, None] = collections.OrderedDict()
+_verified_traces = SharedSlots[bool](max_keys=32)  # as many problems as keep their compiled code
 
 
 def trace_matches_plain_calls(
@@ -63,11 +61,10 @@ def trace_matches_plain_calls(
 
     # A plain call compiles each operation, which can take as long as the run. Nothing in this code is suspect, so it is
     # needed only if a second trace is.
-    key = _identify_trace(function, user_function)
-    is_verified = key in _verified_functions or _is_trace_repeatable(traced, retrace) or agrees_near(variables.template)
-    if is_verified:
-        _remember_as_verified(key)
-    return is_verified
+    proofs = _verified_traces.find(_identify_trace(function, user_function))
+    if not proofs and (_is_trace_repeatable(traced, retrace) or agrees_near(variables.template)):
+        proofs.append(True)
+    return bool(proofs)
 
 
 def _is_trace_repeatable(first_trace: PyTree, retrace: Callable[[], PyTree]) -> bool:
@@ -95,11 +92,3 @@ def _identify_trace(function: Compiled, user_function: object) -> Hashable:
     constants = [array for array in function.problem.consts if not trees.is_random_key(array)]
     code = getattr(user_function, "__code__", type(user_function))
     return function.signature, code, fingerprint(*constants)
-
-
-def _remember_as_verified(key: Hashable) -> None:
-    """Add a key to the ordered set of verified functions, and drop the oldest key if the set is full."""
-    _verified_functions[key] = None
-    if len(_verified_functions) > _MAX_VERIFIED_FUNCTIONS:
-        with contextlib.suppress(KeyError):  # Another thread may have been quicker.
-            _verified_functions.popitem(last=False)

@@ -29,7 +29,8 @@ class FeasibleMoves:
         return constraints is None or bool(np.all(np.abs(constraints.excess(point)) <= self._max_violations))
 
     def value_if_feasible(self, point: np.ndarray) -> float:
-        """Return the value at a `point` that a move may reach, and otherwise NaN."""
+        """Clip a `point` to the bounds. Return the value there if a move may reach it, and otherwise NaN."""
+        point = self.problem.clip_to_bounds(point)
         return self.problem.objective.value(point) if self.may_reach(point) else np.nan
 
     def make_tangent(self, direction: np.ndarray) -> np.ndarray:

@@ -168,6 +168,5 @@ def _replace_function(problem: HostProblem, function: Function) -> HostProblem:
     """Return the problem with another function as its objective, which keeps the plan and the counts of calls."""
     function.serves_descent = problem.route.descends_first
     function.is_smooth = problem.objective.function.is_smooth
-    objective = Scalar(function, problem.objective.calls)
-    objective.as_squares = problem.objective.as_squares
+    objective = Scalar(function, problem.objective.calls, problem.objective.as_squares)
     return dataclasses.replace(problem, objective=objective)

@@ -43,8 +43,9 @@ class Scalar:
 
     as_squares: Squares | None = None  # of a fit whose Jacobian is too costly for each step, for its standard errors
 
-    def __init__(self, function: Function, calls: Counter[str] | None = None):
+    def __init__(self, function: Function, calls: Counter[str] | None = None, as_squares: Squares | None = None):
         self.function = function
+        self.as_squares = as_squares
         self.calls = Counter[str]() if calls is None else calls
 
     def value(self, x: np.ndarray) -> float:
@@ -66,7 +67,7 @@ class Scalar:
         return self.function.jacobian(x)[0]
 
     def rough_gradient(self, x: np.ndarray, step: np.ndarray | float) -> np.ndarray:
-        """∇f(x) of a function with one value, by forward differences if it needs any. `step` is relative."""
+        """∇f(x), by forward differences if it needs any. `step` is relative."""
         self.calls["gradient"] += 1
         return self.function.rough_jacobian(x, step)[0]
 
@@ -204,6 +205,11 @@ class Squares(Scalar):
     def gradient(self, x: np.ndarray) -> np.ndarray:
         self.calls["gradient"] += 1
         jacobian = self.function.jacobian(x)
+        return self.loss_derivatives(x) @ jacobian
+
+    def rough_gradient(self, x: np.ndarray, step: np.ndarray | float) -> np.ndarray:
+        self.calls["gradient"] += 1
+        jacobian = self.function.rough_jacobian(x, step)
         return self.loss_derivatives(x) @ jacobian
 
     def weighted(self, x: np.ndarray) -> tuple[Matrix, np.ndarray]:

@@ -114,6 +114,11 @@ class Variables(NamedTuple):
         """The initial point as a vector."""
         return Flattener(self.template).flatten(self.template).astype(np.float64)
 
+    def make_point_converter(self) -> Callable[[np.ndarray], PyTree]:
+        """Return the function that gives a flat vector the form of the user's point."""
+        flattener = Flattener(self.template)
+        return lambda x: self.rebuild(flattener.unflatten(x))
+
 
 @dataclasses.dataclass(frozen=True)
 class HostProblem:
@@ -224,17 +229,20 @@ class HostProblem:
             return True
         return not self.constraints.excess(x)[self.constraints.keep_feasible].any()
 
+    def value_if_allowed(self, x: np.ndarray) -> float:
+        """Return the objective at `x`, or NaN where a constraint forbids its evaluation."""
+        return self.objective.value(x) if self.may_evaluate(x) else np.nan
+
     @property
     def traced_bounds(self) -> tuple[np.ndarray, np.ndarray] | tuple[None, None]:
         """The bounds as compiled code takes them: in the run's precision, or both None."""
         return (self.lower.astype(self.dtype), self.upper.astype(self.dtype)) if self.is_bounded else (None, None)
 
     def infeasibility(self, x: np.ndarray) -> float:
-        """The largest of the `relative_violations_of` of the constraints."""
-        assert self.constraints is not None
-        return float(
-            np.max(relative_violations_of(self.constraints.excess(x), self.constraints.function.jacobian(x), x))
-        )
+        """The largest of the `relative_violations_of` of the constraints, or 0 if there are none."""
+        if (constraints := self.constraints) is None:
+            return 0.0
+        return float(np.max(relative_violations_of(constraints.excess(x), constraints.function.jacobian(x), x)))
 
     @property
     def unstacked_functions(self) -> list[Function]:
@@ -279,6 +287,10 @@ class HostProblem:
         """The nearest point within the bounds that the precision can hold, in float64."""
         return np.clip(x, self.lower, self.upper).astype(self.dtype).astype(np.float64)
 
+    def draw_normal_point(self, center: np.ndarray, deviations: np.ndarray, seed: int) -> np.ndarray:
+        """Return a point from a normal distribution, clipped to the bounds."""
+        return self.clip_to_bounds(center + deviations * np.random.default_rng(seed).standard_normal(len(center)))
+
     def keep_if_defined(self, x: np.ndarray, moved: np.ndarray) -> np.ndarray:
         """Return `moved`, a point near `x` on its bounds; or `x` if the objective is undefined there, as p·log p."""
         if np.array_equal(x, moved):
@@ -291,11 +303,9 @@ class HostProblem:
         """A flat point as NumPy arrays like the `template`."""
         return self.flattener.unflatten(x, keeps_dtypes=True)
 
-    def with_fixed_variable(self, index: int, value: float) -> HostProblem:
-        """The same problem with one variable fixed."""
-        lower = self.lower.copy()
-        upper = self.upper.copy()
-        lower[index] = upper[index] = value
+    def with_fixed_variables(self, mask: np.ndarray, values: np.ndarray | float) -> HostProblem:
+        """Return the problem in which the masked variables are fixed at their `values`."""
+        lower, upper = (np.where(mask, values, bounds) for bounds in (self.lower, self.upper))
         return dataclasses.replace(self, lower=lower, upper=upper)
 
     def with_objective(self, objective: Scalar) -> HostProblem:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable, Hashable
+from typing import Generic, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -24,6 +25,7 @@ __all__ = [
     "DifferentiationMode",
     "OutputFunction",
     "ProgramSignature",
+    "SharedSlots",
     "forward_mode",
     "forward_over_forward",
     "forward_over_reverse",
@@ -32,11 +34,7 @@ __all__ = [
     "value_mode",
 ]
 
-NO_DERIVATIVE_ERRORS = (
-    NotImplementedError,
-    TypeError,
-    ValueError,
-)  # what JAX raises for a callback, a loop or a custom rule
+NO_DERIVATIVE_ERRORS = (NotImplementedError, TypeError, ValueError)  # JAX's, for a callback, a loop or a custom rule
 _MAX_PROGRAMS = 96  # about 30 problems; each program keeps 1 to 2 MB
 
 OutputFunction = Callable[[PyTree, PyTree], Array]
@@ -46,6 +44,14 @@ DifferentiationMode = Callable[..., tuple[Array | None, Array | None]]
 """`mode(f, x, *arrays)`: the value of f, if it comes at no cost, and the products of a derivative with the seeds."""
 
 _VectorFunction = Callable[[Array], Array]
+_Result = TypeVar("_Result")
+
+
+class SharedSlots(Generic[_Result]):
+    """`find(*key)` returns a list for each of the latest keys. It is empty until a caller appends the key's result."""
+
+    def __init__(self, max_keys: int):
+        self.find: Callable[..., list[_Result]] = functools.lru_cache(max_keys)(lambda *_: [])
 
 
 @dataclasses.dataclass(frozen=True)

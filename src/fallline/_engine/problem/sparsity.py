@@ -158,12 +158,8 @@ class VerifiedColoring:
         # No entry is near 0, and float32 holds them exactly.
         probe = (random.choice([-1, 1], length) * random.uniform(0.5, 1, length)).astype(np.float32)
         self.coloring = coloring
+        self.by_columns = coloring.by_columns  # whether the seeds multiply the matrix from the right
         self.seeds = np.vstack([coloring.seeds, probe])
-
-    @property
-    def by_columns(self) -> bool:
-        """Whether the seeds multiply the matrix from the right."""
-        return self.coloring.by_columns
 
     def recover_matrix(self, products: np.ndarray, transposed_product: Products) -> Matrix:
         """Recover the sparse matrix from its `products` with the vectors in `self.seeds`, and repair wrong entries.

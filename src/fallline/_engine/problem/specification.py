@@ -68,11 +68,8 @@ class ProblemSpec:
         constraints = self.bind_constraints()
         problem = choose_derivatives(call.problem, lambda x: clip_to_bounds(x, *flat_bounds(lower, upper, x)))
         spec = ProblemSpec(problem, start, (), False, constraints, lower, upper, fixed, self.may_clip_start)
-        return (
-            dataclasses.replace(spec, statistics=Statistics(is_likelihood=True))
-            if call.objective.is_likelihood
-            else spec
-        )
+        statistics = Statistics(is_likelihood=True) if call.objective.is_likelihood else None
+        return dataclasses.replace(spec, statistics=statistics)
 
     def bind_constraints(self) -> object:
         """Return the constraints as a list, in which the functions that need `args` have them already."""

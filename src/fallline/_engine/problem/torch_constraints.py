@@ -60,7 +60,8 @@ class TorchConstraint(Numerical):
 
         with self._model.using_parameters(self._model.x):
             results = self._call(self._model.module)
-            self.shapes = [jax.ShapeDtypeStruct(result.shape, _numpy_dtype(result)) for result in results]
+            arrays = (result.detach().cpu().numpy() for result in results)
+            self.shapes = [jax.ShapeDtypeStruct(array.shape, array.dtype) for array in arrays]
             self._reaches_parameters = any(map(self._model.reaches_parameters, results))
 
         # A result that needs a gradient but does not depend on this module must come from other trainable tensors.
@@ -143,7 +144,3 @@ class TorchConstraint(Numerical):
 
         check_interruption()
         return self._try(compute, len(x)) if weights.any() else np.zeros(len(x))
-
-
-def _numpy_dtype(tensor: Tensor) -> np.dtype:
-    return tensor.detach().cpu().numpy().dtype

@@ -7,7 +7,7 @@
 `solve` puts them together, and opens the checkpoints.
 """
 
-from .answer import RoundedPoint, withdraw_success
+from ..answer import RoundedPoint, withdraw_success
 from .solve import solve_call
 
 __all__ = ["RoundedPoint", "solve_call", "withdraw_success"]

@@ -18,6 +18,7 @@ from ...core.errors import InputError
 from ...core.results.status import NO_STOPPING_RULE, Ending
 from ...core.running.progress import Progress
 from ...core.tracing._widening import keep_user_precision, narrow_array
+from ..answer import Answer, continue_run
 from ..loop import Run, RunOptions
 from ..plan import MAX_DENSE_SPECTRUM_SIZE
 from ..problem.functions import MAX_DENSE_VARIABLES
@@ -27,7 +28,6 @@ from ..problem.widening import can_widen, widen_problem
 from ..settling import CONVERGENCE_WINDOW
 from ..solved import Solved
 from ..solver import SHORT_RUN_STEPS, DefaultSolver
-from .answer import Answer, continue_run
 from .rounding import choose_after_rounding, name_precision_if_doubtful
 from .rows import solve_on_all_rows
 

@@ -8,13 +8,13 @@ from collections.abc import Callable
 import numpy as np
 
 from ...core.results.status import Ending
+from ..answer import Answer, continue_run
 from ..kinks.relaxation import draw_nearby_points
 from ..problem.active_set import variable_sizes_of
 from ..problem.interacting_rows import BlockedRows, find_blocked_rows
 from ..problem.problem import HostProblem
 from ..problem.row_sums import RowSum
 from ..solver import DefaultSolver
-from .answer import Answer, continue_run
 
 __all__ = ["join_if_rows_interact", "solve_on_all_rows"]
 

@@ -13,11 +13,11 @@ from ...core.checkpoints.checkpoint import Checkpoint
 from ...core.errors import check_count
 from ...parts.workers import Workers
 from ..account import LOGGER
+from ..answer import Answer
 from ..journal import Journal
 from ..multistart import Rounds, plan_search, solve_from_starts
 from ..problem.specification import ProblemSpec
 from ..solver import DefaultSolver
-from .answer import Answer
 from .precision import solve_in_float64
 from .rows import join_if_rows_interact, solve_on_all_rows
 
@@ -53,7 +53,7 @@ def solve_call(
         if plan is None:
             return Answer(solver, solver.solve(start))
         with Rounds(solver.problem, workers, spec, plan.num_starts, has_64_bits=has_64_bits) as rounds:
-            return Answer(solver, *solve_from_starts(solver, plan, rounds))
+            return solve_from_starts(solver, plan, rounds)
 
     if problem.dtype == np.float64:
         answer = solve_on_all_rows(solver, solve)

@@ -159,14 +159,12 @@ def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, face: Face) -
     row_starts = normals.indptr[:-1]
 
     fixed_variables = normals.indices[row_starts[entries_per_row == 1]]
-    is_fixed = np.isin(np.arange(len(x)), fixed_variables)
-    lower = np.where(is_fixed, x, smooth_problem.lower)
-    upper = np.where(is_fixed, x, smooth_problem.upper)
+    smooth_problem = smooth_problem.with_fixed_variables(np.isin(np.arange(len(x)), fixed_variables), x)
     remaining_normals = submatrix(normals, entries_per_row > 1, None)
 
     objective = smooth_problem.objective
     if not objective.function.has_matrices(x):
-        is_free = lower < upper
+        is_free = smooth_problem.lower < smooth_problem.upper
         if np.count_nonzero(is_free) > _MAX_COLUMNS:
             return None
         objective = Scalar(_FreeBlockCurvature(objective.function, is_free), objective.calls)
@@ -176,7 +174,7 @@ def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, face: Face) -
     if remaining_normals.shape[0]:
         equations = _make_tangent_equations(remaining_normals, x)
         constraints = equations if constraints is None else Constraints.join([constraints, equations])
-    return dataclasses.replace(smooth_problem, lower=lower, upper=upper, constraints=constraints)
+    return dataclasses.replace(smooth_problem, constraints=constraints)
 
 
 def _make_tangent_equations(normals: Matrix, x: np.ndarray) -> Constraints:

@@ -183,7 +183,7 @@ class ProductEvidence(Evidence):
             preconditioner=self._preconditioner,
             harmless_curvature=2 * settings.tolerance * abs(examination.value) / examination.point_scale**2,
         )
-        max_products = settings.max_products - examination.num_products
+        max_products = settings.budget.max_products - examination.num_products
         return lanczos_spectrum(examination.hessian_times, self._deflated_rows, goal, max_products, examination.random)
 
     def _adopt_spectrum(self, spectrum: Spectrum) -> None:
@@ -428,14 +428,10 @@ def _record_spectrum(examination: Examination, spectrum: Spectrum, symmetries: n
     bound = spectrum.eigenvalue_lower_bound
     squared_length = 1.0 if spectrum.direction is None else float(np.sum((units * spectrum.direction) ** 2))
 
-    measurements.method = spectrum.method
-    measurements.lanczos_steps = spectrum.steps or None
+    spectrum.record_in(measurements)
     measurements.lower = bound / max_unit**2 if bound > 0 else bound  # ≤ λ_min(H)
     measurements.rayleigh = spectrum.least_curvature / squared_length
-    measurements.largest = spectrum.hessian_norm
-    measurements.spread = spectrum.spread
     measurements.curvature_tolerance = examination.zero_curvature
-    measurements.residual = spectrum.residual
     if max_unit == 1:  # D is the identity.
         return
     if spectrum.eigendecomposition is None or examination.hessian is None:  # Bound the residual by ‖HDv‖ / ‖Dv‖.

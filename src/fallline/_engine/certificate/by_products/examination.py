@@ -42,7 +42,7 @@ class ExaminationSettings:
 
     **Fields:**
     - `budget`: holds the user's problem, whose precision sets the rounding error of the point.
-    - `uses_dense_hessian`: whether all eigenvalues are computed. Otherwise Lanczos' method takes up to `max_products`.
+    - `uses_dense_hessian`: whether all eigenvalues are computed. Otherwise Lanczos' method runs within the budget.
     - `has_cheap_hessian`: whether the problem offers the Hessian as a matrix at no cost that counts.
     - `sample_hessian`: an approximation of the Hessian, which preconditions Lanczos' method.
     - `known_hessian`: the Hessian, if a factorization has computed it already.
@@ -53,7 +53,6 @@ class ExaminationSettings:
     budget: Budget
     uses_dense_hessian: bool
     has_cheap_hessian: bool
-    max_products: int
     sample_hessian: np.ndarray | None
     known_hessian: Matrix | None
 

@@ -68,30 +68,25 @@ def certify_module(
     )
 
 
+@dataclasses.dataclass(eq=False)
 class _ModuleEvidence(Evidence):
     """The `measurements` of a module, and the `descent` from a saddle."""
 
-    def __init__(
-        self,
-        problem: TorchProblem,
-        point: PyTree,
-        limits: CertificateLimits,
-        seed: int,
-        report: ProgressCallback,
-    ):
+    problem: TorchProblem
+    point: PyTree
+    limits: CertificateLimits
+    seed: int
+    report_progress: ProgressCallback
+
+    def __post_init__(self) -> None:
         """Compute the value and the gradient's norm at `point`, the module's parameters by name.
 
-        `seed` fixes the random start of Lanczos' method. `report` is called before each costly evaluation.
+        `seed` fixes the random start of Lanczos' method. `report_progress` is called before each costly evaluation.
         """
-        self.problem = problem
-        self.point = point
-        self.limits = limits
-        self.seed = seed
-        self.report_progress = report
-        self.model = problem.model
-        self.tolerance = limits.tolerance_for_dtype(self.model.dtype)
+        self.model = self.problem.model
+        self.tolerance = self.limits.tolerance_for_dtype(self.model.dtype)
 
-        self.flat_point = problem.flatten_point(point)
+        self.flat_point = self.problem.flatten_point(self.point)
         point_norm = inner(self.flat_point, self.flat_point) ** 0.5
         self.point_scale = max(point_norm, 1.0)
 
@@ -253,20 +248,11 @@ class _ModuleEvidence(Evidence):
         self.hessian_norm = spectrum.hessian_norm
         spectrum.eigenvalue_lower_bound -= product_error
         zero_threshold = self.limits.curvature_tolerance * self.hessian_norm + spectrum.rounding_error + product_error
-        self.measurements = dataclasses.replace(
-            self.measurements,
-            rayleigh=spectrum.least_curvature,
-            residual=spectrum.residual,
-            lower=spectrum.eigenvalue_lower_bound,
-            largest=spectrum.hessian_norm,
-            spread=spectrum.spread,
-            method=spectrum.method,
-            lanczos_steps=spectrum.steps,
-            curvature_tolerance=zero_threshold,
-            failure_probability=self.limits.failure_probability,
-            product_error=product_error,
-            gradient_scale=self.hessian_norm * self.point_scale,
-        )
+        spectrum.record_in(self.measurements)
+        self.measurements.curvature_tolerance = zero_threshold
+        self.measurements.failure_probability = self.limits.failure_probability
+        self.measurements.product_error = product_error
+        self.measurements.gradient_scale = self.hessian_norm * self.point_scale
         return zero_threshold
 
     def search_curvature_descent(self) -> Finding:

@@ -111,7 +111,6 @@ def _choose_settings(face: Face, budget: Budget, known_hessian: Matrix | None) -
         budget=budget,
         uses_dense_hessian=is_dense,
         has_cheap_hessian=budget.has_cheap_hessian,
-        max_products=budget.max_products,
         sample_hessian=sample_hessian,
         known_hessian=known_hessian,
     )
@@ -141,7 +140,7 @@ def _examine(face: Face, settings: ExaminationSettings) -> Measurements:
 
     examination = Examination(face, settings)
     with settings.limits.watching(settings.budget.start_time) as report_progress:
-        face.before_call = lambda: report_progress(examination.num_products, settings.max_products)
+        face.before_call = lambda: report_progress(examination.num_products, settings.budget.max_products)
         try:
             finding = classify_face(ProductEvidence(examination))
         except ExaminationStopped as stop:

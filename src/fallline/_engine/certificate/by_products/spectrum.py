@@ -6,6 +6,7 @@ import dataclasses
 
 import numpy as np
 
+from ..measurements import Measurements
 from .face import deflate
 
 __all__ = ["Spectrum", "dense_spectrum", "find_eigenvalues_in_user_units"]
@@ -41,6 +42,16 @@ class Spectrum:
     def is_finite(self) -> bool:
         """Whether the Hessian is finite."""
         return bool(np.isfinite(self.least_curvature))
+
+    def record_in(self, measurements: Measurements) -> None:
+        """Copy the numbers that a certificate reports."""
+        measurements.method = self.method
+        measurements.lanczos_steps = self.steps or None
+        measurements.lower = self.eigenvalue_lower_bound
+        measurements.rayleigh = self.least_curvature
+        measurements.residual = self.residual
+        measurements.largest = self.hessian_norm
+        measurements.spread = self.spread
 
 
 def dense_spectrum(raw_hessian: np.ndarray, deflated_rows: np.ndarray, machine_epsilon: float) -> Spectrum:

@@ -19,7 +19,7 @@ from ...problem.differences import Numerical
 from ...problem.feasible_moves import FeasibleMoves
 from ...problem.problem import HostProblem
 from ...rounding import SUM_ERROR_IN_EPSILONS, underflow_level
-from ..budget import RunSummary
+from ..budget import Budget, RunSummary
 from ..measurements import Finding, LowerPoint, Measurements, Shape
 from .neighborhood import CLEAR_DECREASE_FACTOR
 from .valley_floor import list_valley_floors
@@ -82,17 +82,13 @@ class _Ray:
 
 
 def find_asymptote(
-    problem: HostProblem,
-    x: np.ndarray,
-    measurements: Measurements,
-    finding: Finding,
-    run: RunSummary | None,
-    model: ActiveSetModel | None = None,
+    budget: Budget, measurements: Measurements, finding: Finding, model: ActiveSetModel | None
 ) -> Finding | None:
-    """Search rays from `x` for an asymptote. Return a finding that replaces the derivatives' `finding`, or None.
+    """Search rays from `budget.x` for an asymptote. Return a finding that replaces the derivatives' one, or None.
 
-    `model` is the quadratic model at `x`, if a factorization has built one.
+    `model` is the quadratic model at that point, if a factorization has built one.
     """
+    problem, x, run = budget.problem, budget.x, budget.run
     if not _may_be_on_asymptote(problem, measurements, finding):
         return None
 

@@ -55,8 +55,7 @@ class Axis:
     def change_at(self, position: float) -> float:
         """Return the change of the value, or NaN where the position is infeasible."""
         if position not in self._changes:
-            value = self.problem.objective.value(self.point_at(position)) if self.is_feasible(position) else np.nan
-            self._changes[position] = value - self.value
+            self._changes[position] = self.moves.value_if_feasible(self.point_at(position)) - self.value
         return self._changes[position]
 
     def derivative_at(self, position: float) -> float:

@@ -7,7 +7,6 @@ x + y + z − 6·max(min(x, y) − z, 0) falls from the origin only near the fac
 from __future__ import annotations
 
 import collections
-import dataclasses
 import itertools
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -167,13 +166,9 @@ def _find_rays_with_kinks(
 def _search_face(ray: FeasibleRay, measurements: Measurements, random: np.random.Generator) -> LowerPoint | None:
     """Search for a direction of descent in which the variables that the `ray` leaves on their bounds stay there."""
     neighborhood = ray.neighborhood
-    problem = neighborhood.problem
-    x = neighborhood.x
     is_fixed = neighborhood.is_at_bound & (ray.direction == 0)
     if not is_fixed.any() or np.count_nonzero(~is_fixed) < 2:  # The search of all directions or the ray covers it.
         return None
-    face = dataclasses.replace(
-        problem, lower=np.where(is_fixed, x, problem.lower), upper=np.where(is_fixed, x, problem.upper)
-    )
-    on_face = Neighborhood(face, x, neighborhood.value, measurements, neighborhood.constraint_jacobian)
+    face = neighborhood.problem.with_fixed_variables(is_fixed, neighborhood.x)
+    on_face = Neighborhood(face, neighborhood.x, neighborhood.value, measurements, neighborhood.constraint_jacobian)
     return search_descent_directions(on_face, random)

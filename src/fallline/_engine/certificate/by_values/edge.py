@@ -140,7 +140,7 @@ def find_edge(budget: Budget, measurements: Measurements, finding: Finding) -> E
 
 def describe_edge(problem: HostProblem, edge: Edge) -> str:
     """Name each escaping variable with its direction, and the idle variables."""
-    limits = edge.limits_in(problem)
+    limits = np.where(edge.signs > 0, problem.upper, problem.lower)  # They are mostly infinite.
     moves = [f"{problem.names[i]} → {limits[i]:+g}" for i in np.flatnonzero(edge.signs)]
     text = f"the optimum is at the edge of a range: the loss levels off as {join_first_names(moves, _MAX_NAMES_SHOWN)}"
     if edge.is_idle.any():
@@ -237,10 +237,7 @@ def _join_escapes(escapes: list[_Escape], others: list[int], start: np.ndarray, 
     axis = escapes[0].axis
     problem = axis.problem
     x = axis.moves.x
-
-    def value_at(point: np.ndarray) -> float:
-        point = problem.clip_to_bounds(point)
-        return problem.objective.value(point) if axis.moves.may_reach(point) else np.nan
+    value_at = axis.moves.value_if_feasible
 
     signs = np.zeros(len(x))
     near_x = x.copy()

@@ -87,7 +87,7 @@ class Neighborhood:
         """Return f(point) − f(x). It is NaN beyond a constraint that the user wants kept, where f is not called."""
         key = point.tobytes()
         if key not in self._values:
-            self._values[key] = self.problem.objective.value(point) if self.problem.may_evaluate(point) else np.nan
+            self._values[key] = self.problem.value_if_allowed(point)
         return self._values[key] - self.value
 
     # ---- constraints -------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ import numpy as np
 from ...problem.active_set import variable_sizes_of
 from ...problem.problem import HostProblem
 from ...rounding import underflow_level
-from ..budget import RunSummary
+from ..budget import Budget
 from ..measurements import Finding, LowerPoint, Measurements, Shape
 
 __all__ = ["find_discontinuity", "find_plateau"]
@@ -61,10 +61,8 @@ def find_discontinuity(problem: HostProblem, x: np.ndarray, tolerance: float) ->
     return _ON_PLATEAU if is_constant_on_one_side else None
 
 
-def find_plateau(
-    problem: HostProblem, x: np.ndarray, measurements: Measurements, finding: Finding, run: RunSummary
-) -> Finding | None:
-    """Test whether a `run` has ended on a plateau at `x`. Return None if not, and otherwise the finding to report.
+def find_plateau(budget: Budget, measurements: Measurements, finding: Finding) -> Finding | None:
+    """Test whether the budget's run has ended on a plateau. Return None if not, and otherwise the finding to report.
 
     Derivatives mean nothing where their squares underflow, so such a point is tested whatever they show. That needs
     a problem without constraints, which the far points ignore.
@@ -74,11 +72,12 @@ def find_plateau(
     - The run has brought a positive value down to 0, as with a hinge loss.
     - The objective is constant everywhere, because the user only wants a feasible point.
     """
+    problem, x, run = budget.problem, budget.x, budget.run
     was_marked_as_plateau = finding.obstacle == "plateau"  # An earlier test found f constant on one side.
     is_flat = finding.shape is Shape.FLAT and finding.lower_point is None and finding.obstacle != "corner"
     looks_level = is_flat or was_marked_as_plateau
     has_underflowed = abs(measurements.value) < underflow_level(problem.dtype) and not finding.is_minimum
-    if not (looks_level or (has_underflowed and problem.constraints is None)):
+    if run is None or not (looks_level or (has_underflowed and problem.constraints is None)):
         return None
 
     value = problem.objective.uncounted_value(x)

@@ -112,8 +112,7 @@ def _check_slopes_and_curvature(check: FirstOrderCheck, measurements: Measuremen
         # The recorded multipliers are wrong. Drop them, or the search would ignore the decreases that they explain.
         without_multipliers = dataclasses.replace(measurements, multipliers={})
         witness = find_witness(problem, point, without_multipliers, outcome.descent_direction)
-        if witness is None:
-            witness = find_witness(problem, point, without_multipliers, direction=None)
+        witness = witness or find_witness(problem, point, without_multipliers, direction=None)
         if witness is not None:
             return refute(on_face, witness)
     return on_face if on_face.shape is Shape.UNKNOWN else on_face._replace(shape=Shape.UNKNOWN, reason=outcome.failure)

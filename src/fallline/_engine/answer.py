@@ -7,14 +7,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...core.models._torch_row_mean import RowMeanProblem
-from ...core.results._multistart import Multistart
-from ...core.results.certificate import Certificate, Verdict
-from ...core.results.status import Ending, Status
-from ..loop import Run
-from ..problem.passes import PassFunction
-from ..solved import Solved
-from ..solver import DefaultSolver
+from ..core.models._torch_row_mean import RowMeanProblem
+from ..core.results._multistart import Multistart
+from ..core.results.certificate import Certificate, Verdict
+from ..core.results.status import Ending, Status
+from .loop import Run
+from .problem.passes import PassFunction
+from .solved import Solved
+from .solver import DefaultSolver
 
 __all__ = ["Answer", "RoundedPoint", "continue_run", "withdraw_success"]
 
