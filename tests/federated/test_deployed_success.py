@@ -9,7 +9,7 @@ import pytest
 
 from fallline import InputError
 from fallline import distributed as fd
-from fallline.federated import fed_avg, fed_zo
+from fallline.federated import fed_avg, fed_zo, train
 from fallline.federated._deployment.agreement import Agreement, NodeMessage
 from fallline.federated._deployment.node import handle_message
 from fallline.federated._deployment.server import Server
@@ -49,6 +49,19 @@ def linear(library, outputs, jax_loss, torch_loss):
 
 def squares(outputs, targets):
     return (outputs[:, 0] - targets) ** 2
+
+
+def as_callback(function):
+    """Return a loss without a derivative."""
+
+    def in_numpy(*arrays):
+        return np.float32(function(*map(np.asarray, arrays)))
+
+    def loss(weights, batch):
+        shape = jax.ShapeDtypeStruct(batch[1].shape, np.float32)
+        return jax.pure_callback(in_numpy, shape, weights, *batch, vmap_method="sequential")
+
+    return loss
 
 
 @pytest.mark.parametrize("held_out", [0.2, 0])
@@ -95,16 +108,53 @@ def test_a_loss_may_refuse_constant_inputs():
     assert not run(checked_loss, model, X, NOISE)[0].success
 
 
-def test_a_loss_without_targets_needs_no_gain_on_a_constant():
-    def reconstruction(weights, batch):
-        return ((batch[0] @ weights - batch[0]) ** 2).mean(1)
+def test_an_autoencoder_needs_its_targets_as_a_second_array():
+    def fit_to(target_index, second):
+        def reconstruction(weights, batch):
+            return ((batch[0] @ weights - batch[target_index]) ** 2).mean(1)
 
-    assert run(reconstruction, np.zeros((3, 3), np.float32), X, LABELS)[0].success
+        return run(reconstruction, np.zeros((3, 3), np.float32), X, second)[0]
+
+    assert "(X, X)" in fit_to(0, LABELS).shortfalls[0]
+    assert fit_to(1, X).success
+
+
+def test_a_network_on_loaders_succeeds_only_by_a_second_loader():
+    torch = pytest.importorskip("torch")
+    loss, _ = linear("torch", 1, squares, squares)
+    model = torch.nn.Sequential(torch.nn.Linear(40, 32), torch.nn.ReLU(), torch.nn.Linear(32, 1))
+    inputs = np.random.default_rng(1).standard_normal((200, 40), np.float32)
+
+    def as_loader(rows, part=slice(None)):
+        return torch.utils.data.DataLoader(list(zip(*rows, strict=True))[part], 25)
+
+    def as_pair(rows):
+        return as_loader(rows, slice(75)), as_loader(rows, slice(75, None))
+
+    def fit_to(targets, wrap):
+        return run(loss, model, inputs, targets, method=fed_avg(0.05, local_steps=10), wrap=wrap)[0]
+
+    assert "pair of loaders" in fit_to(NOISE, as_loader).shortfalls[0]
+    assert "held-out" in fit_to(NOISE, as_pair).shortfalls[0]
+    fit = fit_to(inputs[:, :3].sum(1), as_pair)
+    held_out = torch.tensor(inputs[75:100])
+    assert fit.success and fit.is_tested
+    assert fit.losses[0] == pytest.approx(loss(fit.x, (held_out, held_out[:, :3].sum(1))).mean().item(), rel=1e-4)
+
+
+def test_nodes_with_one_class_each_fit_a_common_constant_without_a_derivative():
+    loss = as_callback(lambda w, inputs, labels: np.logaddexp(0, (1 - 2 * labels) * (inputs @ w[1:] + w[0])))
+
+    def succeeds(inputs):
+        return run(loss, np.float32([1, 0, 0, 0]), inputs, LABELS, 0, fed_zo(0.5, local_steps=3))[0].success
+
+    assert succeeds(X + np.float32(LABELS[:, None] - 0.5))
+    assert not succeeds(X)
 
 
 def test_a_private_node_tells_nothing_about_a_constant():
     _, answers, server = run(*linear("jax", 1, squares, squares), X, NOISE, method=fd.diff2())
-    assert set(answers["end"]) == {"loss", "is_personal", "has_loader"} and "constant" not in answers
+    assert set(answers["end"]) == {"loss", "is_personal", "is_tested"} and "constant" not in answers
     with pytest.raises(InputError, match="secret"):
         server.send_to_clients(NodeMessage({"kind": "constant"}))
 
@@ -115,7 +165,7 @@ def test_a_node_tells_nothing_about_a_constant_on_few_rows(library, is_held_out)
     loss, model = linear(library, 1, squares, squares)
     fit, answers, server = run(loss, model, X[:100], NOISE[:100], nodes=20)
     assert "constant" not in answers and not {"constant", "spread", "sample_loss"} & set(answers["end"])
-    assert not fit.success and "no node has measured" in fit.shortfalls[0]
+    assert not fit.success and "no node has 10 rows" in fit.shortfalls[0]
 
     request = NodeMessage.pack(server.state.x, kind="constant", candidate=0, is_held_out=is_held_out)
     with pytest.raises(InputError, match="secret"):
@@ -144,18 +194,26 @@ def test_the_deviation_leaves_out_no_single_row():
 
 
 def test_noise_is_no_success_for_a_loss_without_a_derivative():
-    def loss(weights, batch):
-        def in_numpy(w, inputs, targets):
-            return np.float32(squares(np.asarray(inputs) @ np.asarray(w)[1:] + np.asarray(w)[0], np.asarray(targets)))
-
-        return jax.pure_callback(
-            in_numpy, jax.ShapeDtypeStruct(batch[1].shape, np.float32), weights, *batch, vmap_method="sequential"
-        )
-
+    loss = as_callback(lambda w, inputs, targets: squares(inputs @ w[1:] + w[0], targets))
     model = np.zeros((4, 1), np.float32)
     fit, _, _ = run(loss, model, X, NOISE, method=fed_zo(0.1, local_steps=20))
     assert not fit.success and "chance" in fit.shortfalls[0]
     assert run(loss, model, X, NOISE + 3 * X[:, 0], method=fed_zo(0.1, local_steps=20))[0].success
+
+
+@pytest.mark.parametrize("is_deployed", [True, False])
+def test_noise_is_no_success_for_a_loss_in_numpy(is_deployed):
+    def loss(weights, batch):
+        return squares(np.asarray(batch[0]) @ weights[1:] + weights[0], batch[1])
+
+    def succeeds(targets):
+        model, method = np.zeros((4, 1), np.float32), fed_zo(0.1, local_steps=20)
+        if is_deployed:
+            return run(loss, model, X, targets, method=method)[0].success
+        return train(loss, model, [(X, targets)], method, rounds=4).success
+
+    assert not succeeds(NOISE)
+    assert succeeds(NOISE + 3 * X[:, 0])
 
 
 def test_noise_is_no_success_after_a_short_run_of_a_large_model():

@@ -1,10 +1,12 @@
 """The figures of a result: the constant prediction, the bytes, and the last record."""
 
+import itertools
 import math
 import re
 
 import jax
 import numpy as np
+import optax
 import pytest
 
 import fallline as fl
@@ -136,6 +138,76 @@ def test_a_network_that_fits_noise_in_loaders_is_no_success(width, reason, torch
     assert reason in run(noise).shortfalls[0]
     new_inputs = rng.standard_normal((50, 10), np.float32)
     assert run(inputs[:, 0], held_out=[[new_inputs, new_inputs[:, 0]]] if reason == "memorize" else None).success
+
+
+@pytest.mark.parametrize("form", ["arrays", "endless"])
+@pytest.mark.parametrize("library", ["jax", "torch"])
+def test_memorized_noise_is_no_success_without_held_out_rows(library, form, request):
+    rng = np.random.default_rng(0)
+    rows = rng.standard_normal((32, 24), np.float32), rng.standard_normal((32, 1), np.float32)
+    loss, model = lambda w, batch: (batch[0] @ w - batch[1][:, 0]) ** 2, np.zeros(24, np.float32)
+    if library == "torch":
+        loss, model = mean_square, request.getfixturevalue("torch").nn.Linear(24, 1)
+    client = rows if form == "arrays" else itertools.repeat(rows)
+    fit = train(loss, model, [client], fed_avg(0.1), rounds=20, held_out=0, batch_size=None)
+    assert fit.mean_loss < 0.5 * fit.baseline and "pass held_out" in fit.shortfalls[0]
+
+
+def test_the_rows_of_a_short_loader_count_once(torch):
+    inputs, noise = np.random.default_rng(0).standard_normal((2, 100, 10), np.float32)
+
+    def run(targets):
+        loader = torch.utils.data.DataLoader(list(zip(inputs, targets, strict=True)), 50)
+        return train(squares, np.zeros(10, np.float32), [loader], fed_avg(0.03), rounds=20)
+
+    assert "chance" in run(noise[:, 0]).shortfalls[0]
+    assert run(noise[:, 0] + inputs[:, 0]).success
+
+
+def test_one_table_is_no_success_since_its_targets_are_unknown():
+    table = np.c_[X, NOISE[:, 0]]
+    fit = train(lambda w, rows: (rows[:, :6] @ w[1:] + w[0] - rows[:, 6]) ** 2, np.zeros(7), [table])
+    assert "(X, y)" in fit.shortfalls[0]
+    assert train(lambda mean, rows: (mean - rows) ** 2, 0.0, [NOISE[:, 0]]).success
+
+
+def test_a_short_run_of_a_large_model_is_compared_with_its_own_predictions(torch):
+    nn = torch.nn
+    model = nn.Sequential(nn.Linear(20, 1024), nn.ReLU(), nn.Linear(1024, 1024), nn.ReLU(), nn.Linear(1024, 1))
+    inputs, noise = torch.randn(120, 20), torch.randn(120, 1)
+
+    def run(targets):
+        return train(mean_square, model, [(inputs, targets)], fed_avg(0.02, local_steps=5), rounds=4)
+
+    assert "held-out" in run(noise).shortfalls[0]
+    assert run(2 * inputs[:, :1]).success
+
+
+@pytest.mark.parametrize("library", ["jax", "torch"])
+def test_tokens_with_masks_must_beat_the_frequencies_of_their_labels(library, request):
+    rng = np.random.default_rng(0)
+    mask = (np.arange(6) < rng.integers(3, 7, (200, 1))).astype(int)
+
+    def loss(table, batch):
+        scores = table[batch["input_ids"][:, :-1]]
+        losses = optax.softmax_cross_entropy_with_integer_labels(scores, batch["labels"][:, 1:].clip(0))
+        return losses.mean(1, where=batch["attention_mask"][:, 1:] > 0)
+
+    def torch_loss(table, batch):
+        return torch.nn.functional.cross_entropy(table(batch["input_ids"][:, :-1]).mT, batch["labels"][:, 1:])
+
+    model = np.zeros((8, 8), np.float32)
+    if library == "torch":
+        torch = request.getfixturevalue("torch")
+        loss, model = torch_loss, torch.nn.Embedding(8, 8)
+
+    def run(tokens):
+        batch = {"input_ids": tokens * mask, "attention_mask": mask, "labels": np.where(mask, tokens, -100)}
+        return train(loss, model, [batch], fed_avg(3.0), rounds=10)
+
+    on_noise = run(rng.integers(1, 5, mask.shape))
+    assert on_noise.baseline == pytest.approx(math.log(4), rel=0.03) and not on_noise.success
+    assert run(1 + (rng.integers(4, size=(200, 1)) + np.arange(6)) % 4).success
 
 
 def test_held_out_rows_may_have_more_bits_than_the_training_rows(torch):

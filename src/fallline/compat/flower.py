@@ -74,7 +74,8 @@ def apps(
     - `loss`, `x0`, `rounds`, `batch_size`, `held_out` (a fraction), `weights`, `evaluate`, `statistics`, `metrics`,
       `every`: as for `fallline.federated.train`. The metrics are evaluated on the server.
     - `load`: `load(context)` returns a node's own arrays, such as `(X, y)`, the same at each call. They stay there.
-      For a PyTorch module it may return a loader, of which nothing is held out.
+      For a PyTorch module it may return a loader, or a pair of loaders for training and for testing. Without the
+      second, a model that could memorize its rows has no `success`.
     - `nodes`: the run begins when this many nodes are connected, with all that are connected then.
     - `key`: with a seed, the run is that of `train` up to rounding. With None every party draws its own secret random
       numbers, which privacy needs.

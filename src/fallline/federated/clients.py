@@ -32,7 +32,6 @@ from ..core.results.calls import Calls
 from ..core.running.placement import aligned_empty
 from ..core.running.privacy import Sealed
 from ..core.tracing.layer_inputs import Layer, layer_inputs, layers_of
-from ..distributed._numerics.example_gradients import with_mean_inputs
 from ..distributed.cluster.sharded import Batch, Sharded
 from ..distributed.cluster.workers import Workers
 from ..parts._number_types import Count
@@ -163,15 +162,6 @@ class Clients(Sharded):
     def _row_count(self) -> int:
         """The number of rows of all clients. An array of a single row stands for that row at every index."""
         return max(len(a) for a in jax.tree.leaves(self.rows))
-
-    def with_mean_inputs(self) -> Clients | None:
-        """Return the problem with all inputs replaced by their mean; None if the data have no targets."""
-        constant_rows = with_mean_inputs(self.rows)
-        if constant_rows is None:
-            return None
-        # The array that was replaced has the same mean in every row, so one row of it is enough.
-        rows = jax.tree.map(lambda new, old: old if new is old else jax.device_put(new[:1]), constant_rows, self.rows)
-        return eqx.tree_at(lambda p: p.rows, self, rows)
 
     @property
     def _max_concurrent_workers(self) -> int:

@@ -42,8 +42,9 @@ class Trained(Result):
     - `remarks`: what else the method has to say.
     - `success`: whether the final model can be used, at the step limit too. `shortfalls` says why not, and `warnings`
       has these sentences and more. `quality` has `mean_loss` beside `baseline`, which is that of a constant
-      prediction: the model is fitted to a sample of the training rows, all with one input. `quality` has the loss of
-      `x0` instead for a loss without targets or derivatives, and after a short training run of a large model.
+      prediction: the model is fitted to a sample of the training rows, all with one input. Without derivatives, or
+      after a short run of a large model, it is the best of a few of the model's own predictions. For a loss without
+      separate targets, `quality` has the loss of `x0` instead, and there is no success unless a row is one number.
     - `variables`: the change of variables that was measured. `state.x` and `state.models` are the model's; what the
       method remembers beside them is in the variables z of its steps, and `variables(z)` is the model's arrays.
     """

@@ -4,7 +4,8 @@ The constant is fitted as in `_training/constant_fit.py`, but to inputs of 1, si
 node first fits a constant of its own to the very rows that test the model. No common constant is better on these rows,
 so most runs need nothing more. Otherwise the server fits the common constant from the nodes' gradients.
 
-A node that cannot fit a constant reports the model's best loss with the input of one row in all rows.
+A node that cannot fit a constant reports the model's best loss with the input of one row in all rows. For
+the common constant, it estimates the gradient of a loss without a derivative by finite differences.
 """
 
 from __future__ import annotations
@@ -24,25 +25,31 @@ from ...core.errors import InputError
 from .._modules.loss import LARGE_MODEL_PARAMETERS, count_rows
 from .._modules.methods import get_base_method
 from .._modules.party import ModuleSite
-from .._training.assessment import MIN_HELD_OUT_ROWS, Gain, explain_chance_gain, has_class_targets
+from .._training.assessment import MIN_HELD_OUT_ROWS, NO_CONSTANT, Gain, explain_chance_gain, has_class_targets
 from .._training.constant_fit import (
     MAX_FITTED_ROWS,
+    ROUNDING,
     SPREAD_ROWS,
+    TRIED_INPUTS,
     choose_fitted_arrays,
     count_affordable_evaluations,
     fit_constant,
+    flatten_arrays,
+    needs_constant,
+    repeat_row,
+    unflatten_arrays,
 )
 from .agreement import Agreement, NodeMessage
 from .messenger import Messenger
 from .replies import as_number
 from .site import MIN_REPORTED_ROWS, Site
 
-_ROUNDING = 1e-5  # Losses that differ by a smaller fraction are equal in float32.
-_TRIED_INPUTS = 8  # The best of so many predictions is near their mean.
+_DIFFERENCE_DIRECTIONS = 64  # A constant has only as many degrees of freedom as the model has outputs.
+_DIFFERENCE_STEP = 1e-2  # about the cube root of the precision of float32
 _STANDARD_ERRORS = 2  # by which the mean losses of two samples may differ
-_UNMEASURED = (
-    f"no node has measured a constant prediction, which takes {MIN_REPORTED_ROWS} rows and a loss that accepts equal "
-    "inputs: test the model on rows of your own"
+_TOO_FEW_ROWS = (
+    f"the gain on a constant prediction was not measured, since no node has {MIN_REPORTED_ROWS} rows for it: give the "
+    "nodes more rows, or test the model on rows of your own"
 )
 
 
@@ -90,9 +97,11 @@ class NodeBaseline:
     def compare(self, model: PyTree, statistics: PyTree) -> dict[str, object]:
         """Report the losses of the model and of the node's own best constant, unless the rows are too few."""
         agreement = self._agreement
-        candidates = range(len(self._site.replace_inputs(self._site.sample_batches(is_held_out=False)[0])))
-        header: dict[str, object] = {"has_inputs": bool(candidates)}
-        if not candidates or sum(self._sizes) < MIN_REPORTED_ROWS:
+        batch = self._site.sample_batches(is_held_out=False)[0]
+        candidates = range(len(self._site.replace_inputs(batch)))
+        has_few_rows = bool(candidates) and sum(self._sizes) < MIN_REPORTED_ROWS
+        header: dict[str, object] = {"is_constant": not needs_constant(batch), "has_few_rows": has_few_rows}
+        if not candidates or has_few_rows:
             return header
         is_large = _is_large(model)
         training_batches = agreement.rounds * get_base_method(agreement.method).local_steps if is_large else 0
@@ -101,18 +110,19 @@ class NodeBaseline:
 
         def measure(candidate: int) -> dict[str, float]:
             objective = functools.partial(self._differentiate, candidate)
-            try:
+            fitted = None
+            with contextlib.suppress(Exception):  # The loss may have no derivative, or refuse inputs of 1 in any way.
                 fitted = fit_constant(objective, *starts, max_evaluations, is_large=is_large)
-            except Exception:  # The user's loss may have no derivative, or refuse inputs of 1 in any way.
-                return self._try_own_inputs(candidate, model, statistics) | {"is_final": True}
-            if fitted is None:
-                return self._try_own_inputs(candidate, model, statistics)
-            return self._describe_fitted(candidate, fitted)
+            if fitted is not None:
+                return self._describe_fitted(candidate, fitted)
+            return self._try_own_inputs(candidate, model, statistics) | {"is_final": self._is_flat(candidate, model)}
 
         with contextlib.suppress(Exception):  # If the loss refuses any constant input, the run is left unmeasured.
             header |= max(map(measure, candidates), key=lambda report: report["constant"])
         return header | {
             "sample_loss": self._mean_loss(model, statistics, self._batches),
+            "is_held_out": self._is_held_out,
+            "has_loader": self._site.has_loader,
             "has_classes": has_class_targets(self._site.list_columns()),
         }
 
@@ -122,8 +132,30 @@ class NodeBaseline:
             raise InputError("kind", got="constant", expected="no such request, since so few rows must stay secret")
         fitted = message.unpack(_select_fitted(self._agreement.x))
         candidate = message.header["candidate"]
-        _, gradient = self._differentiate(candidate, fitted)
-        return NodeMessage.pack(gradient, **self._describe_fitted(candidate, fitted))
+        return NodeMessage.pack(self._find_gradient(candidate, fitted), **self._describe_fitted(candidate, fitted))
+
+    def _find_gradient(self, candidate: int, fitted: list[np.ndarray]) -> list[np.ndarray]:
+        """Return a constant's gradient. Without a derivative, it is projected on a subspace that all nodes share."""
+        if self._agreement.method.differentiates:
+            return self._differentiate(candidate, fitted)[1]
+        batches = [self._site.replace_inputs(batch)[candidate] for batch in self._batches]
+        point = flatten_arrays(fitted)
+
+        def value(point: np.ndarray) -> float:
+            model = self._build_model(unflatten_arrays(point, fitted))
+            return self._mean_loss(model, self._agreement.user_model.statistics, batches)
+
+        shape = point.size, min(point.size, _DIFFERENCE_DIRECTIONS)
+        basis, _ = np.linalg.qr(np.random.default_rng(0).standard_normal(shape))
+        differences = [value(point + step) - value(point - step) for step in _DIFFERENCE_STEP * basis.T]
+        return unflatten_arrays(basis @ differences / (2 * _DIFFERENCE_STEP), fitted)
+
+    def _is_flat(self, candidate: int, model: PyTree) -> bool:
+        """Whether the loss gives the fit of a common constant no direction, as a count of errors does not."""
+        try:
+            return not any(map(np.any, self._find_gradient(candidate, _select_fitted(model))))
+        except Exception:  # The user's loss may refuse inputs of 1 in any way.
+            return True
 
     def _build_model(self, fitted: list[np.ndarray]) -> PyTree:
         leaves, structure = jax.tree.flatten(self._agreement.x)
@@ -153,11 +185,11 @@ class NodeBaseline:
 
         def replace(row: int, batch: PyTree) -> PyTree:
             def repeat(ones: PyTree, array: PyTree, source: PyTree) -> PyTree:
-                return array if ones is array else source[np.full(len(array), row)]
+                return array if ones is array else repeat_row(source, row, array.shape)
 
             return jax.tree.map(repeat, self._site.replace_inputs(batch)[candidate], batch, self._batches[0])
 
-        transforms = [functools.partial(replace, row) for row in range(min(_TRIED_INPUTS, self._sizes[0]))]
+        transforms = [functools.partial(replace, row) for row in range(min(TRIED_INPUTS, self._sizes[0]))]
         best = min(transforms, key=lambda transform: self._mean_loss(model, statistics, map(transform, self._batches)))
         return self._describe(candidate, model, statistics, best)
 
@@ -178,7 +210,7 @@ class NodeBaseline:
         spread = np.std([self._site.compute_batch_loss(model, transform(row), statistics) for row in single_rows])
         constant = self._mean_loss(model, statistics, map(transform, self._batches))
         if self._site.has_loader:  # Its batches may be tiny, so the node tells only whether their losses differ.
-            spread = abs(constant) * (spread > _ROUNDING * abs(constant))
+            spread = abs(constant) * (spread > ROUNDING * abs(constant))
         return {"constant": constant, "spread": float(spread), "rows": rows, "candidate": candidate}
 
 
@@ -188,23 +220,25 @@ def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage
     losses = {client: answer.header.get("sample_loss") for client, answer in answers.items() if weights[client] > 0}
     reports = _read_reports(answers, losses)
     if not reports:
-        has_inputs = any(answers[client].header.get("has_inputs") for client in losses)
-        return (_UNMEASURED,) if has_inputs else ()
+        headers = [answers[client].header for client in losses]
+        if headers and all(header.get("is_constant") for header in headers):
+            return ()
+        return (_TOO_FEW_ROWS if any(header.get("has_few_rows") for header in headers) else NO_CONSTANT,)
     headers = [answers[client].header for client in reports]
     has_loaders = any(header.get("has_loader") for header in headers)
-    is_held_out = has_enough_held_out_rows(messenger) and not has_loaders
+    is_held_out = all(header.get("is_held_out") for header in headers)
     is_personal = any(header.get("is_personal") for header in headers)
     has_classes = all(header.get("has_classes") for header in headers)
-    candidate = int(any(header.get("candidate") for header in headers))
+    candidate = _choose_candidate(headers)
     shapes = [leaf.shape for leaf in jax.tree.leaves(messenger.state.x)]
     copies = len(reports) if is_personal else 1
-    sizes = [messenger.sizes[client] for client in reports]
+    sizes = [messenger.sizes[client] for client in reports]  # A loader without a length counts as one row.
     fraction = 0 if has_loaders else messenger.agreement.held_out
     held_out_rows = sum(sizes) * fraction / (1 - fraction)
     held_out_loss = float(np.average(np.array([as_number(h.get("loss")) for h in headers], float), weights=sizes))
 
     def explain(report: _Report) -> tuple[str, ...]:
-        training = None if is_held_out else Gain(report.loss, report.constant, max(sum(sizes), report.rows))
+        training = None if is_held_out else Gain(report.loss, report.constant, sum(sizes))
         held_out = None
         if is_held_out:
             held_out = Gain(report.loss, report.constant, min(report.rows, MAX_FITTED_ROWS))
@@ -215,7 +249,7 @@ def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage
         return explain_chance_gain(training, held_out, shapes, copies, spread, has_classes=has_classes)
 
     failures = explain(_pool(reports))
-    if not failures or any(header.get("is_final") for header in headers):
+    if not failures or all(header.get("is_final") for header in headers):
         return failures
 
     initial = _select_fitted(messenger.agreement.x)
@@ -223,7 +257,9 @@ def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage
 
     def ask(fitted: list[np.ndarray]) -> tuple[_Report, list[np.ndarray]]:
         """Pool the nodes' reports on a common constant, and their gradients."""
-        message = NodeMessage.pack(fitted, kind="constant", candidate=candidate, is_held_out=is_held_out)
+        message = NodeMessage.pack(
+            fitted, kind="constant", candidate=candidate, is_held_out=has_enough_held_out_rows(messenger)
+        )
         replies = messenger.send_to_clients(message, list(reports))
         gradients = [messenger.unpack_client_arrays(client, reply, initial) for client, reply in replies.items()]
         common = _read_reports(replies, losses)
@@ -239,11 +275,11 @@ def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage
     def has_targets(fitted: list[np.ndarray]) -> bool:
         """Whether the rows differ in a constant's loss. Those of an autoencoder do not, since it has no targets."""
         report, _ = ask(fitted)
-        return report.spread > _ROUNDING * abs(report.constant)
+        return report.spread > ROUNDING * abs(report.constant)
 
     try:
         if not any(has_targets(start) for start in (initial, trained)):
-            return ()
+            return (NO_CONSTANT,)
         if is_personal:  # Personal models would beat a common constant by only knowing their nodes.
             return failures
         max_evaluations = count_affordable_evaluations(math.inf, is_large=False)
@@ -252,6 +288,12 @@ def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage
         return failures if fitted is None else explain(ask(fitted)[0])
     except InputError:  # A node has left, so the nodes' own constants are all that is known.
         return failures
+
+
+def _choose_candidate(headers: list[Mapping[str, object]]) -> int:
+    """Return the number of the array that most nodes take for the inputs."""
+    votes = [as_number(header.get("candidate")) for header in headers]
+    return max((int(vote) for vote in votes if vote is not None and math.isfinite(vote)), key=votes.count, default=0)
 
 
 def _read_reports(answers: Mapping[int, NodeMessage], losses: Mapping[int, object]) -> dict[int, _Report]:

@@ -333,7 +333,7 @@ class _Node:
 
         self.use_model(user_model.export(model, running_statistics))
         loss = self._report_loss(model, running_statistics)
-        header = {"loss": loss, "is_personal": is_personal, "has_loader": self.site.has_loader}
+        header = {"loss": loss, "is_personal": is_personal, "is_tested": self.site.is_tested}
         if may_compare(self.agreement):
             header |= self._make_baseline(node_message).compare(model, running_statistics)
         return NodeMessage(header)
@@ -345,7 +345,9 @@ class _Node:
         return self._make_baseline(node_message).answer(node_message)
 
     def _make_baseline(self, node_message: NodeMessage) -> NodeBaseline:
-        return NodeBaseline(self.agreement, self.site, is_held_out=bool(node_message.header.get("is_held_out")))
+        # The server knows only how many rows are held out of arrays.
+        is_held_out = self.site.is_tested if self.site.has_loader else bool(node_message.header.get("is_held_out"))
+        return NodeBaseline(self.agreement, self.site, is_held_out=is_held_out)
 
     def _forget_memories(self, before: int) -> None:
         """Delete the memories after fewer replies than this, to which the server can no longer go back."""

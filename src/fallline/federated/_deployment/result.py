@@ -12,7 +12,7 @@ from ...core.running.privacy import privacy_caveats
 from ...distributed.diff2 import explain_unfinished_descent
 from ..trained import Trained
 from .agreement import NodeMessage
-from .baseline import explain_missing_gain
+from .baseline import explain_missing_gain, may_compare
 from .messenger import Messenger
 from .replies import as_number
 from .roster import NO_ANSWER
@@ -42,17 +42,14 @@ def build_result(
     failure_reasons = [status.cause] if status.cause else []
     if agreement.is_evaluated and not _has_improved(initial_losses, judged_losses):
         failure_reasons.append("the nodes report no lower loss than at the start")
-    if agreement.is_evaluated and not failure_reasons:
+    if may_compare(agreement) and not failure_reasons:
         failure_reasons += explain_missing_gain(messenger, answers)
     if not agreement.is_evaluated:
         failure_reasons += explain_unfinished_descent(messenger.party.method, messenger.party.problem, state)
 
     nodes_used_own_statistics = running_statistics is not None and agreement.statistics == "local"
     nodes_used_own_models = any(answer.header.get("is_personal") for answer in answers.values())
-
-    # Test rows cannot be split off a data loader.
-    has_loaders = any(answer.header.get("has_loader") for answer in answers.values())
-    has_test_rows = agreement.held_out > 0 and not has_loaders
+    has_test_rows = bool(answers) and all(answer.header.get("is_tested") for answer in answers.values())
 
     model = agreement.user_model.export(state.x, running_statistics)
     return Trained(

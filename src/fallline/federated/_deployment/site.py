@@ -20,7 +20,7 @@ from ...core.objectives._narrowed_integers import check_integers
 from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import Request, make_client
 from ...distributed.protocol.uplink import rule_memory
-from .._training.constant_fit import MAX_FITTED_ROWS
+from .._training.constant_fit import MAX_FITTED_ROWS, list_input_indices
 from .._training.user_model import UserModel
 from ..clients import (
     Clients,
@@ -29,7 +29,6 @@ from ..clients import (
     held_out_indices,
     split_held_out_rows,
     take_rows,
-    with_mean_inputs,
 )
 from .agreement import Agreement, NodeMessage, Party, describe_data_layout
 
@@ -43,6 +42,7 @@ class Site:
 
     def __init__(self, agreement: Agreement, data: PyTree):
         self._agreement = agreement
+        self.is_tested = agreement.held_out > 0
         unrounded = inputs.as_unrounded_arrays(without_tensors(data))
         user_model = cast(UserModel, agreement.user_model)
         with jax.enable_x64(user_model.is_torch or jax.config.read("jax_enable_x64")):
@@ -141,13 +141,7 @@ class Site:
 
     @functools.cached_property
     def _input_indices(self) -> list[int]:
-        leaves = self.list_columns()
-        replaced = with_mean_inputs(leaves)
-        if replaced is None:
-            return []
-        indices = [i for i, (new, old) in enumerate(zip(replaced, leaves, strict=True)) if new is not old]
-        may_be_first = 0 not in indices and leaves[0].ndim > 1 and jnp.issubdtype(leaves[0].dtype, jnp.floating)
-        return [*indices, 0] if may_be_first else indices
+        return list_input_indices([np.asarray(column[:MAX_FITTED_ROWS]) for column in self.list_columns()])
 
     def compute_batch_loss(self, model: PyTree, batch: PyTree, statistics: PyTree) -> float:
         """Compute the mean loss of a batch, with these running statistics."""

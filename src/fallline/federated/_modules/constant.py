@@ -4,49 +4,97 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays import _arrays as arrays
-from ...core.models.tensors import arrays_by_path, as_array, import_torch, is_tensor, map_arrays
-from .._training.constant_fit import MAX_FITTED_ROWS, choose_fitted_arrays, count_affordable_evaluations, fit_constant
-from .loss import Weights, count_rows, is_unlabeled
-from .simulation import MAX_AVERAGED_CLIENTS, Simulation
+from ...core.models.tensors import Tensor, arrays_by_path, as_array, import_torch, is_tensor, map_arrays
+from .._training.constant_fit import (
+    MAX_FITTED_ROWS,
+    ROUNDING,
+    TRIED_INPUTS,
+    choose_fitted_arrays,
+    count_affordable_evaluations,
+    fit_constant,
+    list_input_indices,
+    repeat_row,
+)
+from .loss import ModuleLoss, Weights, count_rows, is_unlabeled
+from .simulation import Simulation
 
 BatchTransform = Callable[[PyTree], PyTree]
 
 MAX_FITTED_BATCHES = 32  # A small batch costs nearly as much as a usual one.
 
 
-def fit_constant_weights(
-    simulation: Simulation, transform: BatchTransform, trained: Weights, training_batches: int
-) -> Weights | None:
-    """Fit the module to a sample of the batches, whose inputs `transform` makes constant.
+class Constant(NamedTuple):
+    """A `transform` that gives all rows of a batch one input, and the `weights` that get it; None for the trained."""
 
-    Return None for a loss without targets, or if the fit would cost much beside the `training_batches`.
+    transform: BatchTransform
+    weights: Weights | None
+
+
+def list_constants(simulation: Simulation, trained: Weights, training_batches: int) -> list[list[Constant]]:
+    """For each array that may hold the inputs, list the constant predictions to beat, a fitted one first.
+
+    The list is empty for a loss without targets. Fits that would cost much beside the `training_batches` are left out.
     """
     loss = simulation.loss
     batches, batch_weights = _sample_weighted_batches(simulation)
+    first = arrays_by_path(batches[0])
+
+    def compute_losses(constant: Constant, batches: list[PyTree]) -> np.ndarray:
+        weights = constant.weights or trained
+        with loss.borrow_module():
+            return np.nan_to_num([loss.value(weights, constant.transform(batch), "records", 0) for batch in batches])
+
+    def list_for_inputs(path: str) -> list[Constant]:
+        sources = [inputs for batch in batches if (inputs := arrays_by_path(batch).get(path)) is not None]
+        rows = [(source, row) for row in range(TRIED_INPUTS) for source in sources if row < len(source)]
+        tried = [_make_transform(loss, path, source, row) for source, row in rows[:TRIED_INPUTS]]
+
+        # Sequences may differ in length. Only the inputs with the row shape of the first batch are averaged.
+        is_real = first[path].is_floating_point()
+        matching = import_torch().cat([source for source in sources if source.shape[1:] == first[path].shape[1:]])
+        transform = _make_transform(loss, path, matching.nanmean(0, keepdim=True), 0) if is_real else tried[0]
+
+        # An autoencoder has no targets, and so the same loss for a batch of equal rows as for any other.
+        equal_rows = map_arrays(lambda _, a: repeat_row(a, 0, a.shape) if _has_rows(a) else a, batches[0])
+        losses = compute_losses(Constant(transform, None), [equal_rows, *batches])
+        if np.allclose(losses, losses[0], rtol=ROUNDING, atol=0):
+            return []
+
+        weights = _fit_weights(loss, list(map(transform, batches)), batch_weights, trained, training_batches)
+        constants = [] if weights is None else [Constant(transform, weights)]
+        if weights is None or not is_real:
+            unfitted = [Constant(transform, loss.x), *(Constant(own, None) for own in tried)]
+            constants.append(min(unfitted, key=lambda constant: batch_weights @ compute_losses(constant, batches)))
+        return constants
+
+    return list(filter(None, map(list_for_inputs, list_input_paths(batches[0]))))
+
+
+def _fit_weights(
+    loss: ModuleLoss, batches: list[PyTree], batch_weights: np.ndarray, trained: Weights, training_batches: int
+) -> Weights | None:
+    """Fit the module to batches with constant inputs. Return None if that is impossible or would cost much."""
     all_names = list(loss.x)
     names = [all_names[i] for i in choose_fitted_arrays([tensor.shape for tensor in loss.x.values()])]
 
     def build_weights(fitted: list[np.ndarray]) -> Weights:
         return loss.x | {name: arrays.convert_like(a, loss.x[name]) for name, a in zip(names, fitted, strict=True)}
 
-    has_targets = False  # An autoencoder has none, and so the same loss in all batches.
-
     def value_and_gradient(fitted: list[np.ndarray]) -> tuple[float, list[np.ndarray]]:
-        nonlocal has_targets
         x = build_weights(fitted)
         values = np.zeros(len(batches))
         mean_gradient = [np.zeros_like(array) for array in fitted]
         for i, batch in enumerate(batches):
-            value, gradient = loss.gradient(x, transform(batch), "testing", 0, only=names)
+            value, gradient = loss.gradient(x, batch, "testing", 0, only=names)
             values[i] = 0 if is_unlabeled(value, gradient) else float(value)
             for total, name in zip(mean_gradient, names, strict=True):
                 total += batch_weights[i] * as_array(gradient[name])
-        has_targets |= not np.allclose(values, values[0], atol=0)
         return float(batch_weights @ values), mean_gradient
 
     max_evaluations = count_affordable_evaluations(training_batches / len(batches), is_large=loss.is_large)
@@ -58,7 +106,7 @@ def fit_constant_weights(
             )
         except RuntimeError:  # cuDNN's recurrent layers have no gradient in evaluation mode.
             return None
-    return build_weights(fitted) if fitted and has_targets else None
+    return build_weights(fitted) if fitted else None
 
 
 def _sample_weighted_batches(simulation: Simulation) -> tuple[list[PyTree], np.ndarray]:
@@ -79,6 +127,7 @@ def _sample_weighted_batches(simulation: Simulation) -> tuple[list[PyTree], np.n
             data = simulation.training_data[group[0]]
             batch_count = min(MAX_FITTED_ROWS / count_rows(data.sample(1)[0]), MAX_FITTED_BATCHES)
             chosen = simulation.sample_batches(group[0])[: math.ceil(batch_count / len(groups))]
+            chosen = list(map(simulation.loss.to_device, chosen))
         sizes = np.array([count_rows(batch) for batch in chosen])
         batches.extend(chosen)
         weights.extend(client_weights.sum() * sizes / sizes.sum())
@@ -105,77 +154,25 @@ def _mix_rows(batches: list[PyTree], weights: np.ndarray) -> PyTree:
     return map_arrays(mix, batches[0])
 
 
-def make_constant_input_transforms(simulation: Simulation) -> list[BatchTransform]:
-    """For each array that may hold a batch's inputs, return a function that replaces it by its mean.
-
-    The mean is estimated from the first batch of a few clients. The list is empty if the inputs cannot be identified.
-    """
-    to_device = simulation.loss.to_device
-    clients = simulation.list_read_clients()[:MAX_AVERAGED_CLIENTS]
-    first_batches = [simulation.training_data[client].sample(1)[0] for client in clients]
-    batches = [arrays_by_path(to_device(batch)) for batch in first_batches]
-    return [_make_transform(batches, path, to_device) for path in list_input_paths(batches[0])]
+def _has_rows(array: PyTree) -> bool:
+    return is_tensor(array) and array.ndim > 0 and array.layout is import_torch().strided
 
 
 def list_columns(batch: PyTree) -> list[np.ndarray]:
-    """Return the tensors of a batch that have rows, as arrays."""
-    return [as_array(array) for array in arrays_by_path(batch).values() if is_tensor(array) and array.ndim > 0]
+    """Return the dense tensors of a batch that have rows, as arrays."""
+    return [as_array(array) for array in arrays_by_path(batch).values() if _has_rows(array)]
 
 
-def list_input_paths(array_by_path: dict[str, PyTree]) -> list[str]:
-    """List the paths of the arrays that may hold a batch's inputs."""
-    input_path = _find_input_path(array_by_path)
-    if input_path is None:
-        return []
-
-    paths = [input_path]
-    first_path, first = next((path, array) for path, array in array_by_path.items() if is_tensor(array))
-    if first_path != input_path and first.ndim > 1 and first.is_floating_point() and not first.is_sparse:
-        paths.append(first_path)
-    return paths
+def list_input_paths(batch: PyTree) -> list[str]:
+    """List the paths of the tensors that may hold a batch's inputs."""
+    paths = [path for path, array in arrays_by_path(batch).items() if _has_rows(array)]
+    return [paths[index] for index in list_input_indices(list_columns(batch))]
 
 
-def _make_transform(batches: list[dict[str, PyTree]], input_path: str, to_device: BatchTransform) -> BatchTransform:
-    """Return a function that replaces the array at `input_path` by its mean over the `batches`."""
-    # Sequences may differ in length. Only the inputs with the row shape of the first batch are averaged.
-    row_shape = batches[0][input_path].shape[1:]
-    all_inputs = [batch[input_path] for batch in batches if input_path in batch]
-    matching_inputs = [inputs for inputs in all_inputs if inputs.shape[1:] == row_shape]
-    inputs = import_torch().cat(matching_inputs)
-    if inputs.is_floating_point():
-        constant_row = inputs.nanmean(0)
-        constant_entry = constant_row.mean()
-    else:  # Tokens have no mean.
-        constant_row = inputs[0]
-        constant_entry = constant_row.max()
+def _make_transform(loss: ModuleLoss, input_path: str, source: Tensor, row: int) -> BatchTransform:
+    """Return a function that gives all rows of the array at `input_path` this row of the `source`."""
 
     def replace(path: str, array: PyTree) -> PyTree:
-        """Replace the inputs by the constant row. Inputs of another shape get one number in all entries."""
-        if path != input_path:
-            return array
-        constant = constant_row if array.shape[1:] == row_shape else constant_entry
-        return constant.expand(array.shape).contiguous()
+        return repeat_row(source, row, array.shape) if path == input_path else array
 
-    return lambda batch: map_arrays(replace, to_device(batch))
-
-
-def _find_input_path(array_by_path: dict[str, PyTree]) -> str | None:
-    """Return the path of a batch's largest tensor, which is assumed to hold the model's inputs.
-
-    Return None if that tensor is sparse, or if the batch has no second tensor to predict.
-    """
-    # Adding the number of axes breaks a tie in favor of the tensor with more axes.
-    sizes = {path: array.numel() + array.ndim for path, array in array_by_path.items() if is_tensor(array)}
-    if len(sizes) < 2:
-        return None
-    largest_path = max(sizes, key=sizes.__getitem__)
-    largest = array_by_path[largest_path]
-    if largest.is_sparse or largest.is_complex():
-        return None
-    if largest.is_floating_point():
-        return largest_path
-
-    # A language model may take its targets from its inputs. So tokens count only beside one tensor that is no mask.
-    other, *further = (array_by_path[path] for path in sizes if path != largest_path)
-    is_mask = other.shape == largest.shape and bool(other.max() <= 1 or largest.max() <= 1)
-    return None if further or is_mask or other.equal(largest) else largest_path
+    return lambda batch: map_arrays(replace, loss.to_device(batch))

@@ -18,7 +18,7 @@ from ...core.checkpoints.array_file import map_by_path
 from ...core.checkpoints.fields import export_fields
 from ...core.checkpoints.stream_identity import summarize_rows
 from ...core.errors import InputError
-from ...core.models.tensors import arrays_by_path, import_torch, map_arrays
+from ...core.models.tensors import import_torch, map_arrays
 from ...core.results.calls import Calls
 from ...core.tracing.layer_inputs import Layer
 from ...distributed.cluster.sharded import Sharded
@@ -40,12 +40,6 @@ from .probe import probe_loss
 from .step_trial import choose_step_size
 
 _DATA_NAME = "load"  # Error messages refer to a node's data by the name of the user's function that returns them.
-
-
-def _open_resumable_loader(loader: Iterable[PyTree], seed: int) -> LoaderData:
-    """Wrap a node's data loader so that it tracks its position, from which a later message can continue."""
-    first_tables = []  # The loader stores its first data frame here, to keep the order of the columns.
-    return LoaderData(loader, _DATA_NAME, seed, tracks=True, tables=first_tables)
 
 
 class _RequestFound(Exception):
@@ -164,14 +158,20 @@ class ModuleSite:
     def __init__(self, agreement: Agreement, data: PyTree):
         """Open the node's loader or convert its arrays, and set `size` to its number of rows for training.
 
-        A loader without a length counts as one row.
+        A loader without a length counts as one row. A pair of loaders is one for training and one for testing.
         """
         self._agreement = agreement
         self._loss = cast(ModuleLoss, agreement.user_model)
+        self._first_tables: list[PyTree] = []  # Loaders keep the order of the columns of their first data frame.
+        self._test_data: ArrayData | LoaderData | None = None
+        if isinstance(data, list | tuple) and len(data) == 2 and all(map(is_loader, data)):
+            data, test_loader = data
+            self._test_data = LoaderData(test_loader, _DATA_NAME, seed=0, tracks=False, tables=self._first_tables)
         self.has_loader = is_loader(data)
+        self.is_tested = self._test_data is not None if self.has_loader else agreement.held_out > 0
         if self.has_loader:
             self._source = data
-            self._data = _open_resumable_loader(data, seed=0)
+            self._data = self._open_loader(data, seed=0)
             self.size = self._data.size if self._data.batches_per_pass else 1
         else:
             with jax.enable_x64(True):  # the module's precision decides, not JAX's
@@ -185,6 +185,10 @@ class ModuleSite:
             training_indices, _ = held_out_indices(self._data.size, agreement.held_out, number=0)
             self.size = len(training_indices)
         methods.check_data(agreement.method, self._data)
+
+    def _open_loader(self, loader: Iterable[PyTree], seed: int) -> LoaderData:
+        """Wrap the training loader so that it tracks its position, from which a later message can continue."""
+        return LoaderData(loader, _DATA_NAME, seed, tracks=True, tables=self._first_tables)
 
     def describe_data(self) -> dict[str, object]:
         """Return what the server must know of the data. Raise `InputError` if they do not fit the loss."""
@@ -221,11 +225,10 @@ class ModuleSite:
         """
         self._number = number
         self._party = ModuleParty(self._agreement, sizes, node_info, local_size=self.size)
-        self._test_data = None
 
         if isinstance(self._data, LoaderData):
             seed = numpy_seed_from_key(self._party.key) + number
-            self._data = _open_resumable_loader(self._data.loader, seed)
+            self._data = self._open_loader(self._data.loader, seed)
 
             # Without a stored position, the newly opened loader stays at its beginning.
             self._data.position = node_info.get("position") or self._data.position
@@ -299,7 +302,7 @@ class ModuleSite:
 
     @functools.cached_property
     def _input_paths(self) -> list[str]:
-        return list_input_paths(arrays_by_path(self._loss.to_device(self._data.sample(1)[0])))
+        return list_input_paths(self._loss.to_device(self._data.sample(1)[0]))
 
     def compute_batch_loss(self, model: Weights, batch: PyTree, statistics: PyTree) -> float:
         with self._loss.borrow_module():

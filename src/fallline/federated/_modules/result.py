@@ -11,12 +11,14 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays import _arrays as arrays
+from ...core.errors import InputError
 from ...core.results.result import warn_if_diverged
 from ...distributed.cluster.sharded import Sharded
 from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import FederationState
 from ...distributed.protocol.uplink import rule_memory
 from .._training.assessment import (
+    NO_CONSTANT,
     Gain,
     count_effective_rows,
     explain_chance_gain,
@@ -24,12 +26,12 @@ from .._training.assessment import (
     explain_loss_failure,
     has_class_targets,
 )
-from .._training.constant_fit import SPREAD_ROWS
+from .._training.constant_fit import SPREAD_ROWS, needs_constant
 from .._training.result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from ..clients import take_rows
 from ..trained import Trained, mean_ignoring_nan
 from .client import ModuleClient
-from .constant import BatchTransform, fit_constant_weights, list_columns, make_constant_input_transforms
+from .constant import BatchTransform, Constant, list_columns, list_constants
 from .data import ArrayData, as_pytree
 from .loss import Weights
 from .rounds import RoundLoop
@@ -136,37 +138,35 @@ def _evaluate(simulation: Simulation, run: RoundLoop, models: Sequence[Model], c
         initial_losses = _test_models(simulation, [(simulation.loss.x, None)] * len(clients))
     final_losses = mark_diverged(_test_models(simulation, models), initial_losses)
 
-    candidates = make_constant_input_transforms(simulation)
-    transform = candidates[0] if candidates else None
+    constant = None
     constant_losses = np.full(len(clients), np.nan)
-    constant_loss = None  # on the training data
-    constant_weights = simulation.loss.x
+
+    def test(constant: Constant) -> np.ndarray:
+        if constant.weights is None:
+            return _test_models(simulation, models, constant.transform)
+        with _using_initial_buffers(simulation):
+            return _test_models(simulation, [(constant.weights, None)] * len(clients), constant.transform)
+
+    def estimate_lowest(constants: list[Constant]) -> float:
+        return min(_estimate_constant_loss(simulation, models, constant) for constant in constants)
+
     state = run.carry.state
-    read_clients = simulation.list_read_clients()
-    with _using_initial_buffers(simulation):
-        for candidate in candidates:
-            weights = fit_constant_weights(simulation, candidate, state.x, int(state.calls.local_gradient))
-            if weights is None:
-                break
-            loss = simulation.estimate_training_loss(
-                lambda _, weights=weights: weights, candidate, "testing", read_clients
-            )
-            if constant_loss is None or loss > constant_loss:  # The lower loss is that of constant targets.
-                transform = candidate
-                constant_loss = loss
-                constant_weights = weights
-                constant_losses = _test_models(simulation, [(weights, None)] * len(clients), transform)
+    with contextlib.suppress(InputError):  # A loss may refuse equal inputs.
+        with _using_initial_buffers(simulation):
+            candidates = list_constants(simulation, state.x, int(state.calls.local_gradient))
+        if candidates:
+            constants = max(candidates, key=estimate_lowest) if len(candidates) > 1 else candidates[0]
+            constant_losses = min(map(test, constants), key=mean_ignoring_nan)
+            constant = constants[0]
 
     test_sizes = [data.size for data in simulation.test_data] or [0] * len(clients)
     held_out = Gain.on_held_out_rows(final_losses, constant_losses, test_sizes)
-    failure_reasons = _check_training_loss(
-        simulation, run, models, transform, constant_weights, constant_loss, held_out
-    )
+    failure_reasons = _check_training_loss(simulation, run, models, constant, held_out)
     evaluation = Evaluation(initial_losses, final_losses, constant_losses, failure_reasons)
     if simulation.test_data and not failure_reasons:
         failure_reasons = explain_held_out_failure(mean_ignoring_nan(final_losses), evaluation.baseline)
         evaluation = evaluation._replace(failure_reasons=failure_reasons)
-    if transform is None or simulation.has_loaders:  # The warnings examine the columns of whole arrays of inputs.
+    if constant is None or simulation.has_loaders:  # The warnings examine the columns of whole arrays of inputs.
         return evaluation
 
     dtype = arrays.real_dtype(simulation.loss.x)
@@ -187,18 +187,20 @@ def _using_initial_buffers(simulation: Simulation) -> Generator[None]:
         buffers.values = trained_values
 
 
+def _estimate_constant_loss(simulation: Simulation, models: Sequence[Model], constant: Constant) -> float:
+    """Estimate the training loss of a constant prediction, on all clients that the run has read."""
+    clients = simulation.list_read_clients()
+    weights = constant.weights
+    if weights is None:
+        return simulation.estimate_training_loss(lambda client: models[client][0], constant.transform, clients=clients)
+    with _using_initial_buffers(simulation):
+        return simulation.estimate_training_loss(lambda _: weights, constant.transform, "testing", clients)
+
+
 def _check_training_loss(
-    simulation: Simulation,
-    run: RoundLoop,
-    models: Sequence[Model],
-    transform: BatchTransform | None,
-    constant_weights: Weights,
-    constant_loss: float | None,
-    held_out: Gain | None,
+    simulation: Simulation, run: RoundLoop, models: Sequence[Model], constant: Constant | None, held_out: Gain | None
 ) -> tuple[str, ...]:
     """Compare the final training loss with the initial loss, and with the loss of a constant prediction.
-
-    `transform` gives all rows of a batch the same input. If it is not None, the model must be worse with it.
 
     Return the reason why the training has failed, or an empty tuple.
     """
@@ -215,29 +217,33 @@ def _check_training_loss(
         with _using_initial_buffers(simulation):
             initial_loss = estimate(lambda _: simulation.loss.x)
     final_loss = estimate(weights_of)
-    ablated_loss = None if transform is None else estimate(weights_of, transform)
+    batch = simulation.loss.to_device(simulation.training_data[clients[0]].sample(1)[0])
+    if constant is None:
+        return explain_loss_failure(final_loss, initial_loss, None) or ((NO_CONSTANT,) if needs_constant(batch) else ())
+
+    constant_loss = _estimate_constant_loss(simulation, models, constant)
+    ablated_loss = None if constant.weights is None else estimate(weights_of, constant.transform)
     failures = explain_loss_failure(final_loss, initial_loss, constant_loss, ablated=ablated_loss)
-    if failures or constant_loss is None or transform is None:
+    if failures:
         return failures
 
-    sizes = np.array([simulation.training_data[client].size for client in clients])
-    training = Gain(final_loss, constant_loss, count_effective_rows(simulation.problem.weights[clients], sizes))
+    sources = [simulation.training_data[client] for client in clients]
+    training = None
+    if all(data.batches_per_pass for data in sources):  # Otherwise a loader may repeat a few rows without end.
+        rows = count_effective_rows(simulation.problem.weights[clients], np.array([data.size for data in sources]))
+        training = Gain(final_loss, constant_loss, rows)
     shapes = [tensor.shape for tensor in simulation.loss.x.values()]
     copies = len({id(weights_of(client)) for client in clients})
-    batch = simulation.loss.to_device(simulation.training_data[clients[0]].sample(1)[0])
     has_classes = has_class_targets(list_columns(batch))
-    spread = np.nan if has_classes else _measure_spread(simulation, clients, constant_weights, transform)
-    return explain_chance_gain(
-        training, held_out, shapes, copies, spread, has_classes=has_classes, has_loaders=simulation.has_loaders
-    )
+    spread = np.nan if has_classes else _measure_spread(simulation, clients, constant)
+    return explain_chance_gain(training, held_out, shapes, copies, spread, has_classes=has_classes)
 
 
-def _measure_spread(
-    simulation: Simulation, clients: Sequence[int], weights: Weights, transform: BatchTransform
-) -> float:
-    """Return the standard deviation of a constant prediction's losses on single rows, or NaN for loaders."""
+def _measure_spread(simulation: Simulation, clients: Sequence[int], constant: Constant) -> float:
+    """Return the standard deviation of a constant's losses on single rows; NaN for loaders or trained weights."""
+    transform, weights = constant
     tables = [data for client in clients if isinstance(data := simulation.training_data[client], ArrayData)]
-    if not tables:
+    if not tables or weights is None:
         return np.nan
     random = np.random.default_rng(0)
     chosen = (tables[index] for index in random.integers(len(tables), size=SPREAD_ROWS))

@@ -2,7 +2,7 @@
 
 A small model is tested by a step along its whitened gradient: if that lowers the training loss much, the model is no
 minimum. Any model must be no worse than its start, and beat a constant prediction by more than chance and its number of
-parameters explain. On large data these losses are those of a subsample.
+parameters explain. A gain that could not be measured is no success. On large data the losses are those of a subsample.
 """
 
 from __future__ import annotations
@@ -26,10 +26,19 @@ from ...distributed.protocol.method import Method
 from ...parts.column_causes import Causes
 from ..clients import Clients
 from ..conditioning import NO_DERIVATIVE_ERRORS, ConditionedSetup, Sample, find_whitening_basis, is_small_model
-from .constant_fit import MAX_FITTED_ROWS
+from .constant_fit import MAX_FITTED_ROWS, needs_constant
 from .jax_constant import ConstantModel
 
 __all__ = ["find_failure_reasons"]
+
+NO_CONSTANT = (
+    "the gain on a constant prediction was not measured: pass inputs and targets as separate dense arrays, such as "
+    "(X, y), (tokens, mask, labels), or (X, X) for an autoencoder, and a loss that accepts equal inputs"
+)
+_NO_HELD_OUT_ROWS = (
+    "the gain on new rows was not measured, and the model may have memorized its own, which are too few or cannot be "
+    "counted: pass held_out, or on Flower let load return a pair of loaders, for training and for testing"
+)
 
 _LOSS_TOLERANCE = 0.1  # a usable model's loss may exceed another model's by this fraction
 
@@ -119,7 +128,7 @@ def find_failure_reasons(
     is_personal: bool,
     constant: ConstantModel | None,
     held_out: Gain | None,
-    loader_rows: float | None,
+    loader_sizes: Sequence[int] | None,
 ) -> tuple[str, ...]:
     """Check whether the training has worked, by the training loss of the final model z.
 
@@ -131,7 +140,8 @@ def find_failure_reasons(
     - `is_personal`: whether z is a stack with a model for each client.
     - `constant`: the best constant prediction, if it is known.
     - `held_out`: the gain over that prediction on the held-out rows, if there are any.
-    - `loader_rows`: the number of rows of the clients' loaders, of which the problem has a sample; None for arrays.
+    - `loader_sizes`: the rows of each client's loader, of which the problem has a sample, or 0 without a length. None
+      for arrays.
 
     Return a tuple with one sentence that explains the failure, or an empty tuple if the training has worked.
     """
@@ -145,9 +155,10 @@ def find_failure_reasons(
     start_is_personal = False  # All clients start from one model.
     start_value = float(_training_loss(problem, setup.start, start_is_personal))
 
-    constant_value = None if constant is None else float(_training_loss(constant.pose(problem), constant.z, False))
-    ablated_problem = problem.with_mean_inputs() if constant is None else constant.replace_inputs(problem)
-    ablated_value = None if ablated_problem is None else float(_training_loss(ablated_problem, z, is_personal))
+    constant_value = ablated_value = None
+    if constant is not None:
+        constant_value = float(_training_loss(constant.pose(problem), constant.z, False))
+        ablated_value = float(_training_loss(constant.replace_inputs(problem), z, is_personal))
 
     # At a minimum even a tiny gain is all that the data allow, so it need only be more than chance.
     failures = explain_loss_failure(
@@ -170,17 +181,17 @@ def find_failure_reasons(
             return (f"no minimum: one step on all clients' data lowers the training loss {decrease}",)
 
     if constant is None or trivial_value is None:
-        return ()
+        return (NO_CONSTANT,) if needs_constant(sample.pooled_batch.rows) else ()
     _, sizes = problem.data
-    training = Gain(final_value, trivial_value, count_effective_rows(np.asarray(problem.weights), np.asarray(sizes)))
-    shapes = [array.shape for array in jax.tree.leaves(setup.start)]
     copies = len(sizes) if is_personal else 1
-    if loader_rows:  # The rows beyond the sample take up their share of the parameters.
-        copies *= min(np.sum(sizes) / loader_rows, 1)
+    if loader_sizes is not None:
+        sizes = np.minimum(sizes, loader_sizes)  # The sample of a short loader repeats its rows.
+        copies *= np.sum(sizes) / max(sum(loader_sizes), 1)  # The other rows take up their share of the parameters.
+    rows = count_effective_rows(np.asarray(problem.weights), np.asarray(sizes))
+    training = Gain(final_value, trivial_value, rows) if loader_sizes is None or all(loader_sizes) else None
+    shapes = [array.shape for array in jax.tree.leaves(setup.start)]
     has_classes = has_class_targets(sample.pooled_batch.rows)
-    return explain_chance_gain(
-        training, held_out, shapes, copies, constant.spread, has_classes=has_classes, has_loaders=bool(loader_rows)
-    )
+    return explain_chance_gain(training, held_out, shapes, copies, constant.spread, has_classes=has_classes)
 
 
 def count_effective_rows(weights: np.ndarray, sizes: np.ndarray) -> float:
@@ -196,38 +207,33 @@ def explain_chance_gain(
     spread: float,
     *,
     has_classes: bool,
-    has_loaders: bool = False,
 ) -> tuple[str, ...]:
     """Return a sentence if neither the training rows nor the held-out rows show a gain beyond chance.
 
-    The run has trained so many `copies` of a model with arrays of these `shapes`. One gain may be unknown. Only
-    a run that `has_loaders` lacks held-out rows without the user's choice, and then fails if it could memorize.
+    The run has trained so many `copies` of a model with arrays of these `shapes`. A gain is None if its rows are
+    missing or cannot be counted.
     """
-    # No fixed prediction gains more on new rows than the best multiple of it, which is a fit of one parameter.
-    if held_out is not None and held_out.exceeds_chance(1, spread, has_classes=has_classes):
-        return ()
 
-    # The count says what a model gains on noise only for one layer with two rows for each parameter. Any other model
-    # must show its gain on held-out rows. Without any, loaders go by the count, and arrays by one parameter.
+    # No fixed prediction gains more on new rows than the best multiple of it, which is a fit of one parameter.
+    def is_shown(gain: Gain | None, parameters: float = 1) -> bool:
+        return gain is not None and gain.exceeds_chance(parameters, spread, has_classes=has_classes)
+
+    # With two rows for each parameter, the count says what a model gains on noise. For a network it is only a rough
+    # bound, so held-out rows decide if there are any.
     has_one_layer = sum(len(shape) > 1 for shape in shapes) <= 1
     parameters = max(copies * sum(map(math.prod, shapes)) * (1 if has_one_layer else _NETWORK_FREEDOM), 1)
-    may_memorize = training is None or 2 * parameters > training.rows
-    is_count_valid = has_one_layer and not may_memorize
-    if held_out is not None and not is_count_valid:
+    if training is not None and training.rows >= 2 * parameters and (has_one_layer or held_out is None):
+        name, gain = "training", training
+        has_gain = is_shown(training, parameters)
+    elif held_out is not None:
         name, gain = "held-out", held_out
 
         # A few rows need only the gain that would convince on more, if the training rows agree.
-        relaxed = held_out._replace(rows=max(held_out.rows, MIN_HELD_OUT_ROWS))
-        if all(g is None or g.exceeds_chance(1, spread, has_classes=has_classes) for g in (relaxed, training)):
-            return ()
-    elif may_memorize and has_loaders:
-        return ("the model has enough parameters to memorize its rows, and none were held out: pass held_out",)
-    elif training is None or training.exceeds_chance(
-        parameters if is_count_valid or has_loaders else 1, spread, has_classes=has_classes
-    ):
-        return ()
+        has_gain = is_shown(training) and is_shown(held_out._replace(rows=max(held_out.rows, MIN_HELD_OUT_ROWS)))
     else:
-        name, gain = "training", training
+        return (_NO_HELD_OUT_ROWS,)
+    if has_gain or is_shown(held_out):
+        return ()
     return (
         f"the {name} loss {gain.loss:.4g} is not below that of a constant prediction, {gain.constant:.4g}, by more "
         "than chance explains: the inputs may not predict the targets, or the rows are too few to show it",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import operator
 from typing import NamedTuple, cast
 
 import equinox as eqx
@@ -19,7 +18,16 @@ from ...distributed.cluster.sharded import Batch
 from .._modules.loss import LARGE_MODEL_PARAMETERS
 from ..clients import Clients, take_rows
 from ..conditioning import NO_DERIVATIVE_ERRORS, ConditionedSetup, Sample
-from .constant_fit import MAX_FITTED_ROWS, choose_fitted_arrays, count_affordable_evaluations, fit_constant
+from .constant_fit import (
+    MAX_FITTED_ROWS,
+    ROUNDING,
+    TRIED_INPUTS,
+    choose_fitted_arrays,
+    count_affordable_evaluations,
+    fit_constant,
+    is_discrete,
+    list_input_indices,
+)
 from .variables import Changed, Variables
 
 
@@ -34,7 +42,8 @@ class ConstantModel(NamedTuple):
     statistics: Statistics | None
     input_index: int
     input_row: Array
-    spread: float = np.nan  # the standard deviation of its losses over the rows
+    loss: float = np.nan  # on a sample of the training rows
+    spread: float = np.nan  # the standard deviation of its losses over these
 
     def replace_inputs(self, problem: Clients) -> Clients:
         """Return the problem with the model's input in all rows, for which an array of one row stands."""
@@ -52,42 +61,46 @@ class ConstantModel(NamedTuple):
         return self.with_own_variables(self.replace_inputs(problem))
 
 
-def fit_constant_model(
+def find_constant_models(
     setup: ConditionedSetup, sample: Sample, trained: PyTree, statistics: Statistics | None, training_rows: float
-) -> ConstantModel | None:
-    """Fit the model, with its initial running `statistics`, to a sample of the targets. `trained` is the run's result.
+) -> list[ConstantModel]:
+    """Return the constant predictions that the run's result `trained` must beat, a fitted one first.
 
-    Return None for a loss without targets or derivatives, or if the fit would cost much beside `training_rows`.
+    `statistics` are the initial running statistics. The list is empty for a loss without targets.
     """
-    constant_problem = setup.problem.with_mean_inputs()
-    if constant_problem is None:
-        return None
-    constant_leaves = jax.tree.leaves(constant_problem.rows)
-    input_index = int(np.argmin([len(leaf) for leaf in constant_leaves]))
+    columns = [np.asarray(leaf) for leaf in jax.tree.leaves(sample.pooled_batch.rows)]
     whitening = setup.variables.whitening
-    start = setup.start
-    if whitening is not None:
-        start, trained = whitening(start), whitening(trained)
-    candidates = [ConstantModel(start, statistics, input_index, constant_leaves[input_index])]
+    start, unwhitened = (z if whitening is None else whitening(z) for z in (setup.start, trained))
 
-    first = constant_leaves[0]
-    if input_index != 0 and first.ndim > 1 and jnp.issubdtype(first.dtype, jnp.floating):
-        candidates.append(ConstantModel(start, statistics, 0, jnp.mean(first, axis=0, keepdims=True)))
+    def describe(model: ConstantModel) -> ConstantModel:
+        batch = _draw_constant_batch(sample.pooled_batch, model)
+        losses = np.asarray(_compute_losses(model.with_own_variables(setup.problem), model.z, batch))
+        return model._replace(loss=float(np.asarray(batch.weights) @ losses), spread=float(np.std(losses)))
 
-    fits = []
-    for candidate in candidates:
-        fit = _fit_candidate(setup, sample, candidate, trained, training_rows)
-        if fit is None:
-            break
-        fits.append(fit)
-    _, model = max(fits, key=operator.itemgetter(0), default=(None, None))
-    return model
+    def list_constants(index: int) -> list[ConstantModel]:
+        inputs = np.asarray(jax.tree.leaves(setup.problem.rows)[index])
+        mean_row = inputs[:1] if is_discrete(inputs) else inputs.mean(0, np.float64, keepdims=True).astype(inputs.dtype)
+        initial = ConstantModel(start, statistics, index, jax.device_put(mean_row))
+        fitted = _fit_candidate(setup, sample, initial, unwhitened, training_rows)
+        constants = [] if fitted is None else [fitted]
+        if fitted is None or is_discrete(inputs):
+            trained_statistics = None if statistics is None else setup.problem.statistics(trained)
+            rows = np.random.default_rng(0).permutation(len(inputs))[:TRIED_INPUTS]
+            tried = [ConstantModel(unwhitened, trained_statistics, index, jax.device_put(inputs[[i]])) for i in rows]
+            constants.append(min(map(describe, [initial, *tried]), key=lambda model: model.loss))
+        return constants
+
+    candidates = map(list_constants, list_input_indices(columns))
+    constants = max(candidates, key=lambda models: min(model.loss for model in models), default=[])
+
+    # An autoencoder has no targets, and so the same loss in all rows.
+    return constants if any(model.spread > ROUNDING * abs(model.loss) for model in constants) else []
 
 
 def _fit_candidate(
     setup: ConditionedSetup, sample: Sample, model: ConstantModel, trained: PyTree, training_rows: float
-) -> tuple[float, ConstantModel] | None:
-    """Fit a model for one choice of the inputs. Return its loss on the sample, and the fitted model."""
+) -> ConstantModel | None:
+    """Fit a model for one choice of the inputs. Return None without derivatives, or if the fit would cost much."""
     batch = _draw_constant_batch(sample.pooled_batch, model)
     problem = model.with_own_variables(setup.problem)
     leaves, structure = jax.tree.flatten(model.z)
@@ -97,12 +110,8 @@ def _fit_candidate(
         replacements = dict(zip(indices, arrays, strict=True))
         return jax.tree.unflatten(structure, [replacements.get(i, leaf) for i, leaf in enumerate(leaves)])
 
-    has_targets = False  # An autoencoder has none, and so the same loss in all rows.
-
     def value_and_gradient(arrays: list[np.ndarray]) -> tuple[float, list[np.ndarray]]:
-        nonlocal has_targets
-        (value, losses), gradient = jax.device_get(_differentiate(problem, build_model(arrays), batch))
-        has_targets |= not np.allclose(losses, losses[0], atol=0)
+        (value, _), gradient = jax.device_get(_differentiate(problem, build_model(arrays), batch))
         gradient_leaves = jax.tree.leaves(gradient)
         return float(value), [gradient_leaves[i] for i in indices]
 
@@ -115,10 +124,10 @@ def _fit_candidate(
         fitted = fit_constant(value_and_gradient, initial_arrays, trained_arrays, max_evaluations, is_large=is_large)
     except NO_DERIVATIVE_ERRORS:
         return None
-    if not (fitted and has_targets):
+    if fitted is None:
         return None
     (value, losses), _ = jax.device_get(_differentiate(problem, build_model(fitted), batch))
-    return float(value), model._replace(z=build_model(fitted), spread=float(np.std(losses)))
+    return model._replace(z=build_model(fitted), loss=float(value), spread=float(np.std(losses)))
 
 
 def _draw_constant_batch(pooled: Batch, model: ConstantModel) -> Batch:
@@ -128,6 +137,12 @@ def _draw_constant_batch(pooled: Batch, model: ConstantModel) -> Batch:
     leaves[model.input_index] = np.repeat(np.asarray(model.input_row), len(indices), axis=0)
     weights = pooled.weights[indices]
     return Batch(jax.tree.unflatten(structure, leaves), weights / weights.sum())
+
+
+@jit_adaptive_effort
+@optimized_for_cpu
+def _compute_losses(problem: Clients, z: PyTree, batch: Batch) -> Array:
+    return problem.losses(z, batch.rows)
 
 
 @jit_adaptive_effort

@@ -40,7 +40,7 @@ from ..conditioning import ConditionedSetup, Sample, condition_problem, draw_row
 from ..trained import Trained, mean_ignoring_nan
 from .assessment import Gain, explain_held_out_failure, find_failure_reasons, find_overfitting
 from .client_data import ClientData
-from .jax_constant import ConstantModel, fit_constant_model
+from .jax_constant import ConstantModel, find_constant_models
 from .restarts import read_step_size, refuse_other_privacy_plan, start_in_jax
 from .result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from .user_model import UserModel
@@ -95,7 +95,7 @@ def train_in_jax(
     run = _run_rounds(plan, problem, user_model, data, key, rounds=rounds, metrics=metrics, options=options)
 
     answer_in_solver_variables, status = _finish_run(plan, run, key, trees.real_dtype(user_model.x))
-    constant = _fit_baseline(plan, run, answer_in_solver_variables, user_model) if is_evaluated else None
+    constants = _find_constants(plan, run, answer_in_solver_variables, user_model) if is_evaluated else []
 
     # The steps may have run in other variables, such as weights for standardized inputs. Map the models back.
     to_model_variables = plan.conditioning.variables
@@ -104,11 +104,11 @@ def train_in_jax(
 
     evaluation = Evaluation.unknown(len(data.training))
     if is_evaluated:
-        evaluation = _test_models(user_model, data, models, constant, to_model_variables)
+        evaluation = _test_models(user_model, data, models, constants, to_model_variables)
     test_sizes = [count_examples(rows) for rows in data.testing]
     held_out = Gain.on_held_out_rows(evaluation.final_losses, evaluation.constant_losses, test_sizes)
     failure_reasons = _find_failure_reasons(
-        plan, data, answer_in_solver_variables, status, constant, held_out, is_evaluated=is_evaluated
+        plan, data, answer_in_solver_variables, status, constants, held_out, is_evaluated=is_evaluated
     )
 
     data_warnings = ()
@@ -319,12 +319,12 @@ def _complete_history(run: Solution, metrics: MetricLog | None) -> dict[str, np.
     return history | (metrics.columns(history["step"]) if metrics else {})
 
 
-def _fit_baseline(plan: _Plan, run: Solution, answer: Answer, user_model: UserModel) -> ConstantModel | None:
-    """Fit the best constant prediction, at a cost that is small beside that of the run."""
+def _find_constants(plan: _Plan, run: Solution, answer: Answer, user_model: UserModel) -> list[ConstantModel]:
+    """Find the best constant predictions, at a cost that is small beside that of the run."""
     problem = plan.conditioning.problem
     batches = int(getattr(run.calls, "local_gradient", 0)) + int(run.calls.minibatch) * problem.workers.count
     training_rows = batches * (problem.batch_size or problem.size)
-    return fit_constant_model(plan.conditioning, plan.sample, answer.common, user_model.statistics, training_rows)
+    return find_constant_models(plan.conditioning, plan.sample, answer.common, user_model.statistics, training_rows)
 
 
 def _find_failure_reasons(
@@ -332,7 +332,7 @@ def _find_failure_reasons(
     data: ClientData,
     answer: Answer,
     status: Status,
-    constant: ConstantModel | None,
+    constants: list[ConstantModel],
     held_out: Gain | None,
     *,
     is_evaluated: bool,
@@ -344,15 +344,14 @@ def _find_failure_reasons(
         return explain_unfinished_descent(plan.solver, plan.conditioning.problem, answer.state)
     is_personal = answer.personal is not None
     models = answer.personal if is_personal else answer.common
-    loader_rows = data.loaders.total_rows if data.loaders else None
     return find_failure_reasons(
         plan.conditioning,
         models,
         plan.sample,
         is_personal=is_personal,
-        constant=constant,
+        constant=constants[0] if constants else None,
         held_out=held_out,
-        loader_rows=loader_rows,
+        loader_sizes=data.loaders.sizes if data.loaders else None,
     )
 
 
@@ -402,9 +401,9 @@ def _export_client_model(user_model: UserModel, models: _Models, client: int) ->
 
 
 def _test_models(
-    user_model: UserModel, data: ClientData, models: _Models, constant: ConstantModel | None, variables: Variables
+    user_model: UserModel, data: ClientData, models: _Models, constants: list[ConstantModel], variables: Variables
 ) -> Evaluation:
-    """Compute each client's loss for the initial model, the trained model and a constant prediction.
+    """Compute each client's loss for the initial model, the trained model and the best of the `constants`.
 
     The losses are those of the held-out rows, or of the training rows if no rows were held out. The losses of a client
     are NaN if the client has no such rows, or if its data are not finite.
@@ -426,10 +425,12 @@ def _test_models(
     initial_losses, final_losses = np.asarray(_compute_losses(problem, initial_model, tested_models))
     evaluation.initial_losses[tested_clients] = initial_losses
     evaluation.final_losses[tested_clients] = mark_diverged(final_losses, initial_losses)
-    if constant is not None:
+
+    def test(constant: ConstantModel) -> np.ndarray:
         constant_x = Variables(variables.standardization)(constant.z)
-        constant_models = _Models(constant_x, constant.statistics, None, None)
-        evaluation.constant_losses[tested_clients] = _compute_final_losses(constant.pose(problem), constant_models)
+        return _compute_final_losses(constant.pose(problem), _Models(constant_x, constant.statistics, None, None))
+
+    evaluation.constant_losses[tested_clients] = min(map(test, constants), key=np.mean, default=np.nan)
     return evaluation
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from pathlib import Path
@@ -121,8 +120,7 @@ class Loaders(Iterator[PyTree]):
         self.max_batch_size = largest_batch_size
         self.sample = [_concatenate(batches) for batches in batch_lists_by_client]
         batch_sizes = [count_examples(batches[0]) for batches in batch_lists_by_client]
-        self._sizes = list(map(_count_rows, clients, batch_sizes))
-        self.total_rows = sum(self._sizes) if all(self._sizes) else math.inf
+        self.sizes = list(map(_count_rows, clients, batch_sizes))
 
         # If `train` chooses settings from the sample, a resumed run needs the same one, although loaders shuffle anew.
         has_tunable_settings = bool(getattr(method, "tunable", ""))
@@ -156,8 +154,8 @@ class Loaders(Iterator[PyTree]):
         """
         if not (isinstance(weights, str) and weights == "size"):
             return weights, ()
-        if all(self._sizes):
-            return self._sizes, ()
+        if all(self.sizes):
+            return self.sizes, ()
         if not is_default:
             raise InputError("weights", got='"size"', expected="a number for each client, since a loader has no length")
         return "equal", ("all clients have the same weight, since a loader has no length",)
