@@ -29,13 +29,13 @@ def federate(monkeypatch):
         monkeypatch.setattr(TaskIdentity, name, 1)
     honest_replies = {}
 
-    def run(spoil, loss=squares, method=None, broken=12, **options):
+    def run(spoil, loss=squares, method=None, broken=12, data=ROWS, **options):
         results = []
         both = fl.compat.flower.apps(
             method or fl.federated.fed_avg(0.1, local_steps=1),
             loss,
             np.zeros(2, np.float32),
-            lambda context: ROWS[context.node_config["partition-id"]],
+            lambda context: data[context.node_config["partition-id"]],
             on_server=lambda context, fit: results.append(fit),
             **{"nodes": 3, "rounds": 1, "key": 0, "timeout": 1, "cache": None} | options,
         )
@@ -105,12 +105,16 @@ def test_a_number_that_no_float_holds_is_no_loss(federate):
 @pytest.mark.slow
 @pytest.mark.parametrize(("step_size", "succeeds"), [(0.1, True), (100.0, False)])
 def test_the_huge_gain_of_one_node_does_not_decide_the_success(federate, step_size, succeeds):
-    def loss(x, rows):
-        return (rows[:, :2] @ x - rows[:, 0]) ** 2
+    data = [(rows[:, :2], rows[:, 0]) for rows in ROWS]
+
+    def loss(x, batch):
+        return (batch[0] @ x - batch[1]) ** 2
 
     def run(kind, reported):
         method = fl.federated.fed_avg(step_size, local_steps=1)
-        return federate(lambda k, words, _: words.update({"loss": reported} if k == kind else {}), loss, method)
+        return federate(
+            lambda k, words, _: words.update({"loss": reported} if k == kind else {}), loss, method, data=data
+        )
 
     for kind, reported in [("start", np.inf), ("start", 1e308), ("end", -np.inf), ("end", -1e30)]:
         assert run(kind, reported).success == succeeds

@@ -146,7 +146,7 @@ def test_standardized_sites_keep_their_levels_in_the_users_units(x32):
 def test_a_node_without_an_edge_has_its_own_model(graph, ends, x64):
     found = train(distance, {"at": np.zeros(2)}, POINTS, network_lasso(1, graph), held_out=0)
     np.testing.assert_allclose(found.x["at"], np.outer(ends, [0.6, 0.8]), atol=5e-3)
-    assert found.success
+    assert found.status.converged
 
 
 @pytest.mark.extended
@@ -187,6 +187,19 @@ def test_a_path_from_strength_zero_does_not_spoil_the_next_strength():
     assert tied.value == pytest.approx(alone.value, rel=1e-3)
 
 
+@pytest.mark.slow
+def test_training_on_noise_is_no_success():
+    rng = np.random.default_rng(0)
+    inputs, noise = rng.normal(size=(2, 100, 2)).astype("f"), 1 + rng.normal(size=(2, 100)).astype("f")
+
+    def run(targets):
+        return train(linear_loss(), np.zeros(3, "f"), list(zip(inputs, targets, strict=True)), network_lasso(0.1))
+
+    on_noise = run(noise)
+    assert on_noise.status.converged and not on_noise.success
+    assert run(noise + inputs[..., 0]).success
+
+
 @pytest.mark.extended
 @pytest.mark.slow
 def test_models_that_overfit_their_nodes_are_no_success():
@@ -194,4 +207,4 @@ def test_models_that_overfit_their_nodes_are_no_success():
     clients = [(rng.normal(size=(20, 10)).astype("f"), rng.normal(size=20).astype("f")) for _ in range(16)]
     result = train(linear_loss(), np.zeros(11, "f"), clients, network_lasso(0.01), rounds=500)
     assert result.status.converged and not result.success
-    assert "worse than the initial one on held-out rows" in result.warnings[0]
+    assert "worse than the initial one on held-out rows" in result.shortfalls[-1]

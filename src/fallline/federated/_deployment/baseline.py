@@ -290,7 +290,7 @@ def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage
         return failures
 
 
-def _choose_candidate(headers: list[Mapping[str, object]]) -> int:
+def _choose_candidate(headers: Iterable[Mapping[str, object]]) -> int:
     """Return the number of the array that most nodes take for the inputs."""
     votes = [as_number(header.get("candidate")) for header in headers]
     return max((int(vote) for vote in votes if vote is not None and math.isfinite(vote)), key=votes.count, default=0)

@@ -117,8 +117,8 @@ def train_in_jax(
         data_warnings = find_data_warnings(
             data.original, trees.real_dtype(user_model.x), advice, failure_reasons, status
         )
-        if models.personal is not None and data.has_test_rows and not failure_reasons:
-            failure_reasons = find_overfitting(evaluation.final_losses, evaluation.initial_losses)
+        if models.personal is not None and data.has_test_rows:
+            failure_reasons += find_overfitting(evaluation.final_losses, evaluation.initial_losses)
         if data.has_test_rows and not failure_reasons:
             no_gain = explain_held_out_failure(mean_ignoring_nan(evaluation.final_losses), evaluation.baseline)
 
@@ -338,8 +338,8 @@ def _find_failure_reasons(
     is_evaluated: bool,
 ) -> tuple[str, ...]:
     """Say why the trained models cannot be used. Return nothing if they can."""
-    if isinstance(plan.solver, NetworkLasso):  # it has its own test, of its own objective
-        return () if status.converged else (f"the network lasso did not converge: {status}",)
+    if isinstance(plan.solver, NetworkLasso) and not status.converged:  # It has its own test, of its own objective.
+        return (f"the network lasso did not converge: {status}",)
     if not is_evaluated:
         return explain_unfinished_descent(plan.solver, plan.conditioning.problem, answer.state)
     is_personal = answer.personal is not None
