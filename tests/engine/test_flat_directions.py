@@ -645,6 +645,79 @@ def test_one_wrong_curve_among_eighty_is_no_success_in_jit(x32):
     assert not solve(np.where(is_last, 1e-9 * times, times), curves, -1.0)
 
 
+def lorentzian(p, t, xp):
+    return p[0] / (1 + ((t - p[1]) / p[2]) ** 2) + p[3]
+
+
+PARABOLA = 3 - 0.1 * (TIMES - 5) ** 2
+
+
+@pytest.mark.parametrize("num_curves", [2, 60])
+def test_a_lorentzian_that_has_become_a_parabola_or_a_line_is_no_success_in_jit(x32, num_curves):
+    @jax.jit
+    def solve(times, curves):
+        def loss(p):
+            return jnp.sum((lorentzian(p[..., None], times, jnp) - curves) ** 2)
+
+        solution = fl.minimize(loss, jnp.outer(jnp.array([2, 5, 1, 0.5]), jnp.ones(num_curves)))
+        return solution.success, solution.x[:, -1]
+
+    times = np.tile(TIMES, (num_curves, 1))
+    curves = np.tile(lorentzian([2.5, 5.2, 1.1, 0.5], TIMES, np) + noise(40), (num_curves, 1))
+    is_last = np.arange(num_curves)[:, None] == num_curves - 1
+
+    assert solve(times, curves)[0]
+    assert not solve(times, np.where(is_last, PARABOLA, curves))[0]
+    for offset in (20, 1e3, 1e5):
+        success, (_, position, _, _) = solve(times + offset * is_last, curves)
+        assert not success or abs(position - offset - 5) < 20
+
+
+def test_a_lorentzian_that_has_become_a_parabola_is_no_success_in_float32(x32):
+    solution = fl.minimize(lambda p: jnp.sum((lorentzian(p, TIMES, jnp) - PARABOLA) ** 2), jnp.array([2, 5, 1, 0.5]))
+    assert not solution.success
+    assert solution.certificate.obstacle == "asymptote"
+
+
+def factorize(matrix, factors):
+    solution = fl.minimize(lambda p: jnp.sum((p[: len(matrix)] @ p[len(matrix) :].T - matrix) ** 2), factors)
+    return solution.success, solution.value
+
+
+def least_error(matrix, rank):
+    return np.sum(np.linalg.svd(matrix, compute_uv=False)[rank:] ** 2)
+
+
+def test_a_factorization_of_data_with_an_offset_reaches_the_svd_in_jit(x32):
+    solve = jax.jit(factorize)
+    for seed in range(15, 20):
+        random = np.random.default_rng(seed)
+        matrix = 1000 + random.normal(size=(60, 50))
+        success, value = solve(matrix, 0.01 * random.normal(size=(110, 3)))
+        assert success
+        assert value == pytest.approx(least_error(matrix, 3), rel=1e-4)
+
+
+@pytest.mark.parametrize(("solve", "num_rows"), [(factorize, 12), (jax.jit(factorize), 12), (jax.jit(factorize), 120)])
+def test_factors_that_hide_tiny_data_in_their_rounding_errors_are_no_success(x32, solve, num_rows):
+    random = np.random.default_rng(0)
+    matrix = random.random((num_rows, 2)) @ random.random((2, 10)) + 0.05 * random.random((num_rows, 10))
+    factors = jnp.asarray(random.random((num_rows + 10, 2)), jnp.float32)
+    for unit in (1e-6, 1e-9):
+        success, value = solve(unit * matrix, factors)
+        assert not success or value < 2 * least_error(unit * matrix, 2)
+    for unit in (1e6, 1, 0):  # Large factors of large data, and any that cancel for zeros, are right.
+        assert solve(unit * matrix, factors)[0]
+
+
+def test_a_function_that_ignores_its_scale_keeps_its_success_under_vmap(x32):
+    matrices = np.random.default_rng(0).normal(size=(4, 5, 5))
+    matrices += matrices.mT
+    solution = jax.vmap(lambda a: fl.minimize(lambda x: x @ a @ x / (x @ x + 1e-8), jnp.ones(5)))(matrices)
+    assert solution.success.all()
+    np.testing.assert_allclose(solution.value, np.linalg.eigvalsh(matrices)[:, 0], rtol=1e-5)
+
+
 def test_the_probes_of_a_large_regular_minimum_in_jit_are_finite(x32):
     points = []
 

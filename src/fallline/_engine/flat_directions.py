@@ -24,6 +24,7 @@ from .problem.problem import HostProblem
 
 __all__ = [
     "COPY_FRACTION",
+    "MIN_FLOAT32_GROWTH",
     "MIN_GROWTH",
     "MIN_TERM_GAIN",
     "UnexplainedFlatness",
@@ -50,6 +51,7 @@ _MAX_SHIFT = 16  # entries between a variable and its counterpart in another com
 COPY_FRACTION = 0.999  # of the way to that counterpart; two equal components are a saddle
 MIN_TERM_GAIN = 0.01  # relative; a spare term gains less than this by fitting the noise
 MIN_GROWTH = 1e3  # since the start; a valley that falls as 1/x looks level only after far more
+MIN_FLOAT32_GROWTH = 10  # In float32, such a valley has a singular Hessian after little more.
 _NOISE_SCALES = 1 + 1e-3 * np.arange(-6, 7)  # Nearer points would round e⁻ˣ alike for a tiny x.
 _MAX_NOISE = 0.01  # relative; a larger change over so short a move belongs to a variable with a far origin
 _MAX_FIRST_RISE = 1e3  # in negligible changes; a tenth of x has 100 times the excess on 1/x², and far more at a wall
@@ -249,7 +251,8 @@ def find_runaway_variables(
     growths = np.abs(run.x) / variable_sizes_of(run.x if run.start is None else run.start)
     if flatness.edge:
         growths[flatness.edge.is_undetermined] = 0
-    has_grown = growths > MIN_GROWTH
+    stalls_early = problem.machine_epsilon > np.finfo(float).eps and not problem.route.descends_first
+    has_grown = growths > (MIN_FLOAT32_GROWTH if stalls_early else MIN_GROWTH)
     is_leader = np.arange(len(growths)) == np.argmax(growths)
     tolerance = default_tolerance(problem.machine_epsilon)
     negligible = tolerance * abs(run.value)

@@ -263,7 +263,8 @@ def _propose_step(oracle: TracedOracle, box: Box, current: Iterate) -> tuple[Mod
     if current.model is None:
         product = oracle.products(current.x)
         scale, num_probes = equilibrating_scale(product, jnp.ones_like(current.x), _EQUILIBRATION_SWEEPS)
-        trial, num_products = truncated_cg_step(box, current, product, scale)
+        min_gain = default_tolerance(oracle.machine_epsilon) * jnp.abs(current.value)
+        trial, num_products = truncated_cg_step(box, current, product, scale, min_gain)
         return None, trial, scale, Calls(hvp=num_probes + num_products)
 
     model, trial, used_hessian = spectral_step(oracle, box, current)

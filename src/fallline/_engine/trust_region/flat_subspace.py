@@ -1,30 +1,45 @@
-"""A quadratic model of few dimensions that holds the flat directions, where variables are too many for a dense one."""
+"""A quadratic model that holds the flat directions, in few dimensions where variables are too many for a dense one."""
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jaxtyping import Array
 
+from ...core.arrays import trees
 from ...parts.trust_region import truncated_step
-from .compiled import TracedOracle
+from .compiled import TracedOracle, TrustRegionState
 from .spectral import Model, min_eigenvalue_error
 from .truncated import equilibrating_scale
 
-__all__ = ["model_flat_subspace"]
+__all__ = ["FlatSubspace", "model_flat_subspace"]
 
 _NUM_FLATTEST = 12  # variables, or about four terms of a model; each costs a vector of memory
 _MOVE_LENGTH = 0.25  # in sizes of the variables; a valley has bent by then, and its quadratic terms still prevail
 _MAX_CG_STEPS = 200  # Flat directions that take more are hard to tell from those of little curvature.
 
 
-def model_flat_subspace(oracle: TracedOracle, x: Array, gradient: Array, is_free: Array) -> tuple[Model, Array, Array]:
-    """Return the Rayleigh–Ritz model, the indices of the flattest variables, and about the Hessian's diagonal.
+class FlatSubspace(NamedTuple):
+    """A model that holds the flat directions, the indices of the flattest variables, and the Hessian's diagonal."""
 
-    The subspace holds those variables, a random flat direction, the part of `x` in flat directions, and the Newton step
-    by which the curved directions follow a move along the random one.
+    model: Model
+    suspects: Array
+    curvatures: Array  # exact for the suspects, and estimated for the others
+
+
+def model_flat_subspace(oracle: TracedOracle, state: TrustRegionState, is_free: Array) -> FlatSubspace:
+    """Return the dense model of a final state, or a Rayleigh–Ritz model if it has none.
+
+    The subspace holds the flattest variables, a random flat direction, the part of the point in flat directions, and
+    the Newton step by which the curved directions follow a move along the random one.
     """
-    eps = oracle.machine_epsilon
+    x, gradient, eps = trees.flatten(state.x), state.gradient, oracle.machine_epsilon
+    if (model := state.model) is not None:
+        curvatures = model.scale**2 * jnp.abs(model.eigenvectors**2 @ model.eigenvalues)
+        return FlatSubspace(model, jnp.arange(x.size), curvatures)
+
     sizes = jnp.maximum(jnp.abs(x), 1)
     hessian_product = oracle.products(x)
 
@@ -60,4 +75,6 @@ def model_flat_subspace(oracle: TracedOracle, x: Array, gradient: Array, is_free
     error = jnp.maximum(len(eigenvalues) * eps * jnp.maximum(eigenvalues[-1], 1), min_eigenvalue_error(x, eps))
     coordinates = jnp.where(is_free, gradient / scale, 0) @ eigenvectors
     model = Model(scale, eigenvalues, eigenvectors, coordinates, error, error * jnp.linalg.norm(scale * x))
-    return model, flattest, jnp.abs(free_product(jnp.sign(noise)))  # A dormant variable has a row of zeros.
+    curvatures = free_product(jnp.sign(noise))  # A dormant variable has a row of zeros.
+    exact_curvatures = projected_hessian.diagonal()[:_NUM_FLATTEST] * (is_free * scale**2)[flattest]
+    return FlatSubspace(model, flattest, jnp.abs(curvatures.at[flattest].set(exact_curvatures)))

@@ -15,6 +15,7 @@ __all__ = ["equilibrating_scale", "truncated_cg_step"]
 _MAX_CG_STEPS = 500  # of conjugate gradients for one step; beyond, a new model is worth more
 _NUM_PROBES = 4  # random vectors that estimate the norms of the rows to about a third
 _MAX_CG_TOLERANCE = 0.1  # the relative residual at which conjugate gradients stop far from a solution
+_FINAL_CG_TOLERANCE = 1e-3  # It shows a slope with a millionth of the largest curvature, the limit of float32.
 
 
 def equilibrating_scale(hessian_product: Callable[[Array], Array], scale: Array, sweeps: int) -> tuple[Array, int]:
@@ -50,11 +51,12 @@ def equilibrating_scale(hessian_product: Callable[[Array], Array], scale: Array,
 
 
 def truncated_cg_step(
-    box: Box, current: Iterate, hessian_product: Callable[[Array], Array], scale: Array
+    box: Box, current: Iterate, hessian_product: Callable[[Array], Array], scale: Array, min_gain: Array = 0.0
 ) -> tuple[TrialStep, Array]:
     """Compute a trust-region step by Steihaug's truncated conjugate gradients, and project it onto the bounds.
 
-    The trust region is a ball in the variables multiplied by `scale`.
+    The trust region is a ball in the variables multiplied by `scale`. A step is solved accurately if the gradient alone
+    promises less than `min_gain`: a loose one would only remove the rounding errors across a valley, and end the run.
 
     Return the trial step and the number of products with the Hessian.
     """
@@ -73,7 +75,8 @@ def truncated_cg_step(
 
     # This relative residual gives superlinear convergence (Nocedal and Wright, Theorem 7.2).
     relative_gradient_norm = xp.linalg.norm(projected_gradient) / current.first_gradient_norm
-    relative_tolerance = xp.minimum(_MAX_CG_TOLERANCE, xp.sqrt(relative_gradient_norm))
+    max_tolerance = xp.where(gradient_norm**2 < min_gain, _FINAL_CG_TOLERANCE, _MAX_CG_TOLERANCE)
+    relative_tolerance = xp.minimum(max_tolerance, xp.sqrt(relative_gradient_norm))
     scaled_step, reduction_without_bounds, on_boundary, num_products = truncated_step(
         scaled_product, scaled_gradient, radius, relative_tolerance, _MAX_CG_STEPS
     )

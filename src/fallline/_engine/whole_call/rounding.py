@@ -37,7 +37,7 @@ _MAX_SPURIOUS_GAIN = 0.5
 _RETREAT_FRACTIONS = 0.9 ** np.arange(20)  # A logarithm becomes noisy at less than half of its limit in float64.
 _MAX_EDGE_ERROR = 10 * _EPSILON**0.5  # Noise of ε·x balances a remainder of 1/x at about √ε.
 
-_ADVICE = "center the data and drop redundant columns, or give the data and the start in float64"
+_ADVICE = "center and scale the data, and drop redundant columns, or give the data and the start in float64"
 _UNFINISHED = (Ending.INTERRUPTED, Ending.BUDGET, Ending.STEP_LIMIT)
 
 
@@ -104,6 +104,17 @@ class _Rounding:
     def _decrease(self) -> float:
         return abs(self._run.first_value - self._run.value)
 
+    @functools.cached_property
+    def _data_size(self) -> float:
+        """The run's decrease, but at most the value at 0, since tiny data would vanish beside a start of ones."""
+        value_at_zero = abs(self.compute_wide_value(self.problem.clip_to_bounds(np.zeros_like(self._run.x))))
+        return min(self._decrease, value_at_zero) if value_at_zero > 0 else self._decrease
+
+    def is_far_above_lowest(self, value: float) -> bool:
+        """Return whether a value exceeds the lowest by a factor of two, and by more than float32 loses of the data."""
+        excess = value - self._run.value
+        return excess > _MAX_SPURIOUS_GAIN * abs(value) and excess > _RELATIVE_ERROR * self._data_size
+
     def has_same_value(self) -> bool:
         """Return whether both functions have one value at the point, up to the errors of float32."""
 
@@ -128,10 +139,12 @@ class _Rounding:
         return float(abs(mean_value - self._run.value))
 
     def is_harmless(self) -> bool:
-        """Return whether the sensitivity is small beside the value, or in an exact fit beside the run's decrease."""
-        is_exact_fit = abs(self._run.value) <= _RELATIVE_ERROR**2 * self._decrease
-        floor = _RELATIVE_ERROR if is_exact_fit else _RELATIVE_ERROR**2
-        return self.sensitivity <= _MAX_SENSITIVITY * abs(self._run.value) + floor * self._decrease
+        """Return whether the sensitivity is small beside the value, or in an exact fit beside the data."""
+        excess = self.sensitivity - _MAX_SENSITIVITY * abs(self._run.value)
+        if excess <= 0:
+            return True
+        is_exact_fit = abs(self._run.value) <= _RELATIVE_ERROR**2 * self._data_size
+        return excess <= (_RELATIVE_ERROR if is_exact_fit else _RELATIVE_ERROR**2) * self._data_size
 
     def is_feasible(self) -> bool:
         """Return whether the user's constraints at the point are violated by little more than the widened ones."""
@@ -162,11 +175,9 @@ def _choose_for_sensitive_point(rounding: _Rounding, wide: Answer, narrow: Answe
     narrow_value = max(rounding.compute_wide_value(narrow_run.x), narrow_run.value)
     gain = narrow_value - run.value
     remark = f"float64 reaches the value {run.value:.6g}, at a point where float32 gives {value:.6g}"
-    if not gain <= _MIN_REAL_GAIN * rounding.sensitivity:
+    if not gain <= _MIN_REAL_GAIN * rounding.sensitivity and not rounding.is_far_above_lowest(value):
         return wide.with_warnings(remark)
-
-    is_visible = gain > _RELATIVE_ERROR * abs(run.first_value - run.value)
-    if is_visible and gain > _MAX_SPURIOUS_GAIN * abs(narrow_value):
+    if rounding.is_far_above_lowest(narrow_value):
         return (wide if value < narrow_run.value else narrow).without_success(f"{remark}; {_ADVICE}")
     return wide if is_step_short(run.x - narrow_run.x, run.x, _TOLERANCE) else narrow.with_warnings(remark)
 

@@ -7,32 +7,31 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.scipy.linalg import cho_factor, cho_solve
 from jaxtyping import Array
 
 from ....core.arrays import trees
 from ....core.objectives.problem import Problem
 from ....core.tracing.pieces import Pieces
 from ....core.tracing.smoothness import find_nonsmooth_operations
-from ...flat_directions import COPY_FRACTION, MIN_GROWTH
+from ...flat_directions import COPY_FRACTION, MIN_FLOAT32_GROWTH, MIN_GROWTH
 from ...problem.functions import MAX_DENSE_VARIABLES
 from ...trust_region.compiled import TracedOracle, TrustRegionState
 from ...trust_region.flat_subspace import model_flat_subspace
 from ...trust_region.step import VALUE_ROUNDINGS, Box
 from ...wrong_units import MAX_SCALINGS, Ends, Scaling, find_level_scalings, max_decades
 from ..rule import default_tolerance
+from .compiled_valley import Valley
 
 __all__ = ["has_unexplained_flatness"]
 
 _NUM_DOUBLINGS = 22  # of a probe's distance, from half a variable's size to a million sizes
 _MIN_ONSET_RATIO = 1e4  # of the changes at two successive distances; a minimum as flat as x¹⁰ has 1e3
-_MIN_VALLEY_GROWTH = 10  # In float32, a valley that falls as 1/x has a singular Hessian after little more.
 _MIRROR_FACTOR = -0.01  # On a floor that falls as 1/x, it gains a hundred times as much as all the way to infinity.
+_INWARD_FRACTION = 0.99  # of a move; all of the flat part would lead to the pole of a function that ignores its scale
 _MIN_ASYMPTOTE_STEP = 1e-3  # of a variable's size; Newton's step on e⁻ˣ stays 1, and a run ends before x is 1,000
 _STEP_MULTIPLES = (8, 16, 32, 64, 128, 256)  # of that step; the way back from the rounding errors takes a few dozen
 _MIN_INWARD_RISE = 1e3  # in tolerances; a minimum rises about equally on both sides
 _EDGE_DISTANCE = 30  # in sizes of a variable, which is far beyond the margin between separated classes
-_FLOOR_STEPS = 8  # of Newton's method, which begins near the floor
 _SADDLE_DIRECTIONS = 8  # More flat directions are mostly symmetries, and each costs 20 gradients.
 _SADDLE_LENGTHS = 10  # each half the one before, down to where x⁴ is near the rounding errors
 _SADDLE_RATIOS = (3, 300)  # of the gains at two successive lengths, which fall as x² to x⁸, unlike those on a tail
@@ -46,21 +45,15 @@ def has_unexplained_flatness(
     With constraints, `problem` is the reduced problem of the user's `objective`. Otherwise they are the same.
     """
     end = _EndOfRun(problem, objective, state, start, box)
-
-    # Along a symmetry, such as that of collinear columns, the terms stay about as large as the data that they fit.
-    has_grown = jnp.abs(end.x) > MIN_GROWTH * end.start_sizes
-    has_huge_term = end.curvatures * end.x**2 > MIN_GROWTH**2 * (jnp.abs(state.first_value) + jnp.abs(state.value))
-    is_singular = end.model.eigenvalues[0] <= end.model.eigenvalue_error
-    has_run_away = is_singular & (jnp.sum(has_grown & has_huge_term) > 1)
-    has_run_away |= end.falls_along_valley() | end.is_on_joint_asymptote()
-    is_unexplained = end.has_dormant_variables() | end.is_curved_saddle()
+    has_run_away = end.has_runaway_variables() | end.is_on_joint_asymptote()
+    is_unexplained = end.has_dormant_variables() | end.is_curved_saddle() | end.hides_data_in_rounding()
     return is_unexplained | ((has_run_away | end.has_variables_in_wrong_units()) & ~end.is_exact_fit)
 
 
 class _EndOfRun:
     """The flat point `x` at which a run from `start` has ended, and a `model` whose eigenvectors are flat directions.
 
-    The tests that are costly for each variable take only the `suspects`. `curvatures` is about the Hessian's diagonal.
+    The tests that are costly for each variable take only the `suspects`. `curvatures` is the Hessian's diagonal.
     """
 
     def __init__(self, problem: Problem, objective: Problem, state: TrustRegionState, start: Array, box: Box):
@@ -71,20 +64,17 @@ class _EndOfRun:
         self.box = box
         self.x = trees.flatten(state.x)
         self.start_sizes = jnp.maximum(jnp.abs(start), 1)
-        if (model := state.model) is None:
-            is_free = box.is_free(self.x, state.gradient)
-            self.model, self.suspects, self.curvatures = model_flat_subspace(
-                self.oracle, self.x, state.gradient, is_free
-            )
-        else:
-            self.model = model
-            self.suspects = jnp.arange(self.x.size)
-            self.curvatures = model.scale**2 * jnp.abs(model.eigenvectors**2 @ model.eigenvalues)
+        self.is_free = jnp.broadcast_to(box.is_free(self.x, state.gradient), self.x.shape)
+        self.model, self.suspects, self.curvatures = model_flat_subspace(self.oracle, state, self.is_free)
+        self.is_singular = self.model.eigenvalues[0] <= self.model.eigenvalue_error
         self.tolerance = default_tolerance(self.oracle.machine_epsilon)
-        terms = self.curvatures @ self.x**2  # Beside a start of ones, any fit of tiny data would look exact.
-        self.is_exact_fit = jnp.abs(state.value) <= self.tolerance**2 * jnp.minimum(jnp.abs(state.first_value), terms)
+        self.terms = self.curvatures @ self.x**2
+        magnitude = jnp.minimum(jnp.abs(state.first_value), self.terms)  # Beside a start of ones, tiny data vanish.
+        self.is_exact_fit = jnp.abs(state.value) <= self.tolerance**2 * magnitude
         self.has_hinges = bool(find_nonsmooth_operations(objective.value, state.x))
         self.first_gradient = trees.flatten(objective.gradient(self.oracle.unflatten(start)))
+        self.negligible = self.tolerance * jnp.minimum(jnp.abs(state.value), jnp.abs(state.first_value))
+        self.had_no_effect = jnp.abs(self.first_gradient) * self.start_sizes <= self.negligible
 
     def _value_within_bounds(self, flat_point: Array) -> Array:
         point = jnp.clip(flat_point, self.box.lower, self.box.upper)
@@ -92,10 +82,9 @@ class _EndOfRun:
 
     def has_dormant_variables(self) -> Array:
         """Return whether variables had no effect at either end of a run, but have one farther away."""
-        x, state = self.x, self.state
-        negligible = self.tolerance * jnp.minimum(jnp.abs(state.value), jnp.abs(state.first_value))
-        is_flat = self.curvatures * self.start_sizes**2 <= negligible
-        is_dormant = is_flat & (jnp.abs(self.first_gradient) * self.start_sizes <= negligible) & ~self.is_exact_fit
+        x = self.x
+        is_flat = self.curvatures * self.start_sizes**2 <= self.negligible
+        is_dormant = is_flat & self.had_no_effect & ~self.is_exact_fit
         num_probes = is_dormant.any() * 2 * (_NUM_DOUBLINGS + min(x.size, MAX_DENSE_VARIABLES) - 1)
 
         # Behind a weight that has gone to 0 nothing could have an effect, so the flat variables return to the start.
@@ -121,6 +110,17 @@ class _EndOfRun:
         min_change = self.tolerance * jnp.abs(level)
         can_rise = _holds_for_any(lambda index: change_at(index) > min_change, num_probes)
         return _holds_for_any(lambda index: change_at(index) < -min_change, ~can_rise * num_probes)
+
+    def hides_data_in_rounding(self) -> Array:
+        """Return whether terms cancel whose rounding errors exceed the value at 0, as factors far above the data do."""
+        value = jnp.abs(self.state.value)
+        rounding_error = self.oracle.machine_epsilon * self.terms
+
+        def has_tiny_data(_: Array) -> Array:  # A homogeneous problem has none, and an exact fit has enough digits.
+            data_value = jnp.abs(self._value_within_bounds(jnp.zeros_like(self.x)))
+            return (data_value > 0) & (data_value < rounding_error) & (value > self.tolerance * data_value)
+
+        return _holds_for_any(has_tiny_data, 1 * (self.is_singular & (value < rounding_error)))
 
     def _share_piece(self, first: Array, second: Array) -> Array:
         """Return whether two flat points are known to lie on the same side of each kink."""
@@ -155,46 +155,31 @@ class _EndOfRun:
         num_pairs = is_level.sum()
         return _holds_for_any(is_in_wrong_units, (num_pairs <= MAX_SCALINGS) * 4 * num_pairs)
 
-    def falls_along_valley(self) -> Array:
-        """Return whether doubling the variable that has grown most, and refitting the rest, clearly lowers the value.
+    def has_runaway_variables(self) -> Array:
+        """Return whether variables have grown along a flat valley that is no symmetry.
 
-        Along such a valley each variable is about a power of that one. The flat direction gives the exponents. Then the
-        grown variables are tried beyond infinity, where they have the other sign.
+        A variable that has lost its effect may be at the edge of its range, unless the value goes on falling beyond
+        infinity, where it has the other sign.
         """
-        x, state, model = self.x, self.state, self.model
-        eps = float(jnp.finfo(x.dtype).eps)
-        growths = jnp.abs(x) / self.start_sizes
-        leader = jnp.argmax(growths)
-        is_flat = model.eigenvalues <= model.eigenvalue_error
-        has_valley = is_flat.any() & (growths[leader] > _MIN_VALLEY_GROWTH)
-        rates = model.to_step(is_flat * model.eigenvectors[leader]) / x  # Several valleys may be flat at once.
-        exponents = jnp.clip(jnp.nan_to_num(jnp.round(rates / rates[leader])), -2, 2)
-        mirrored = jnp.where(growths > MIN_GROWTH, _MIRROR_FACTOR * x, x)
-        suspects = self.suspects
-        is_refitted = (self.box.is_free(x, state.gradient) & (jnp.arange(x.size) != leader))[suspects]
+        x, state = self.x, self.state
+        growths = self.is_free * jnp.abs(x) / self.start_sizes
+        has_lost_effect = (self.curvatures * x**2 <= self.negligible) & ~self.had_no_effect
+        is_near_infinity = has_lost_effect & (growths > MIN_GROWTH)
+        has_grown = (~has_lost_effect & (growths > MIN_FLOAT32_GROWTH))[self.suspects]
 
-        # Rounding errors grow with the terms that cancel.
-        terms = jnp.sqrt(self.curvatures) @ jnp.abs(x)
-        noise = eps * (terms * jnp.sqrt(jnp.abs(state.value)) + VALUE_ROUNDINGS * jnp.abs(state.first_value))
-        target = state.value - default_tolerance(eps) * jnp.abs(state.value) - noise
+        def falls_beyond_infinity(_: Array) -> Array:
+            mirrored = jnp.where(is_near_infinity, _MIRROR_FACTOR * x, x)
+            return self._value_within_bounds(mirrored) < state.value - self.negligible
 
-        def should_continue(carry: tuple[Array, Array, Array]) -> Array:
-            count, _, is_lower = carry
-            return has_valley & (count < 2 * _FLOOR_STEPS) & ~is_lower
+        def is_no_symmetry(_: Array) -> Array:
+            valley = Valley(self.oracle, state, self.box, self.suspects, has_grown)
+            return valley.has_sloping_floor() | valley.can_do_without(growths[self.suspects] > MIN_GROWTH)
 
-        def newton_step(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
-            count, point, _ = carry
-            point = jnp.clip(jnp.where(count == _FLOOR_STEPS, mirrored, point), self.box.lower, self.box.upper)
-            value, gradient = self.oracle.first_order(point)
-            hessian = self.oracle.hessian(point, suspects)
-            units = jnp.where(is_refitted & (hessian.diagonal() > 0), jax.lax.rsqrt(hessian.diagonal()), 0)
-            damped = units[:, None] * hessian * units + VALUE_ROUNDINGS * eps * jnp.eye(len(suspects), dtype=x.dtype)
-            step = -units * cho_solve(cho_factor(damped), units * gradient[suspects])
-            return count + 1, point.at[suspects].add(step), value < target
-
-        first_carry = jnp.int32(0), x * 2**exponents, jnp.asarray(False)
-        _, _, is_lower = jax.lax.while_loop(should_continue, newton_step, first_carry)
-        return is_lower
+        # Along a symmetry, such as that of collinear columns, the terms stay about as large as the data that they fit.
+        has_huge_term = self.curvatures * x**2 > MIN_GROWTH**2 * (jnp.abs(state.first_value) + jnp.abs(state.value))
+        do_huge_terms_cancel = self.is_singular & (jnp.sum((growths > MIN_GROWTH) & has_huge_term) > 1)
+        keeps_falling = _holds_for_any(falls_beyond_infinity, 1 * is_near_infinity.any())
+        return do_huge_terms_cancel | keeps_falling | _holds_for_any(is_no_symmetry, 1 * has_grown.any())
 
     def is_on_joint_asymptote(self) -> Array:
         """Return whether the value is level along a move and rises against it, as for one separated class.
@@ -218,7 +203,7 @@ class _EndOfRun:
         def is_one_sided(index: Array) -> Array:
             move = moves[index]
             is_within_bounds = jnp.all(jnp.clip(x + move, self.box.lower, self.box.upper) == x + move)
-            outward, inward = jax.lax.map(change_after, jnp.stack([move, -move]))
+            outward, inward = jax.lax.map(change_after, jnp.stack([move, -_INWARD_FRACTION * move]))
             is_smooth = self._share_piece(x + move, x - move)  # A hinge is level on one side too.
             return is_within_bounds & is_smooth & (outward <= negligible) & (inward > min_rise)
 
@@ -238,8 +223,7 @@ class _EndOfRun:
 
         Each step along a flat direction is corrected by one Newton step in the curved ones.
         """
-        x, state, model = self.x, self.state, self.model
-        is_free = self.box.is_free(x, state.gradient)
+        x, state, model, is_free = self.x, self.state, self.model, self.is_free
 
         # The model's scale hides a variable without curvature, so the directions are compared in the variables' sizes.
         directions = model.eigenvectors.T / model.scale

@@ -1,0 +1,70 @@
+"""Tell a symmetry from a valley along which variables run away, inside `jit` and `vmap`."""
+
+from __future__ import annotations
+
+import jax
+import jax.numpy as jnp
+from jaxtyping import Array
+
+from ....core.arrays import trees
+from ...trust_region.compiled import TracedOracle, TrustRegionState
+from ...trust_region.step import Box
+
+__all__ = ["Valley"]
+
+_EIGENVALUE_ERROR = 10  # in machine epsilons, of a Hessian with a unit diagonal
+_MAX_FLAT_EIGENVALUE = 100  # in machine epsilons; along a direction with more curvature a run does not stall
+_MAX_BEND = 6  # of the floor in relative terms, which is p(p − 1) if one variable is a power p ≥ −2 of another
+_FLOOR_STEPS = 2  # of Newton's method; they remove the slopes that the run has left in curved directions
+_NUM_SLOPE_SAMPLES = 6  # Their range is about 2.5 standard deviations.
+_MIN_SLOPE = 6  # in such ranges; along a symmetry, the errors that all samples share make up to 4
+_MIN_FLAT_SHARE = 0.01  # of a variable's squared axis; less is an error of the eigenvectors
+
+
+class Valley:
+    """The flat directions of the variables with the indices `suspects`, of which `has_grown` is a mask.
+
+    All vectors are in `units` that give the Hessian a unit diagonal. A variable that cannot move has the unit 0.
+    """
+
+    def __init__(self, oracle: TracedOracle, state: TrustRegionState, box: Box, suspects: Array, has_grown: Array):
+        self.oracle, self.box, self.suspects, self.has_grown = oracle, box, suspects, has_grown
+        self.x = trees.flatten(state.x)
+        hessian = oracle.hessian(self.x, suspects)
+        is_free = jnp.broadcast_to(box.is_free(self.x, state.gradient), self.x.shape)[suspects]
+        curvatures = jnp.where(is_free, jnp.abs(hessian.diagonal()), 0)
+        self.units = jnp.where(curvatures > 0, jax.lax.rsqrt(curvatures), 0)
+        self.eigenvalues, self.eigenvectors = jnp.linalg.eigh(
+            jnp.nan_to_num(self.units[:, None] * hessian * self.units)
+        )
+
+        # A gradient across a bent valley adds a curvature along it, which the floor does not have.
+        cross_slope = jnp.max(jnp.where(has_grown, self.units**2 * jnp.abs(state.gradient / self.x)[suspects], 0))
+        is_flat = self.eigenvalues <= _MAX_FLAT_EIGENVALUE * oracle.machine_epsilon + _MAX_BEND * cross_slope
+        self.projector = (is_flat * self.eigenvectors) @ self.eigenvectors.T
+
+    def has_sloping_floor(self) -> Array:
+        """Return whether the gradient shows a slope along the floor, which may be far too small for the values."""
+        eps = self.oracle.machine_epsilon
+        resolved_eigenvalues = jnp.where(self.eigenvalues > _EIGENVALUE_ERROR * eps, self.eigenvalues, jnp.inf)
+
+        def measure_slopes(point: Array, index: Array) -> tuple[Array, Array]:
+            """Return the next point, and the slopes along the floor with rounding errors that vary by `index`."""
+            factors = 1 + eps * jax.random.normal(jax.random.key(index), point.shape, point.dtype)
+            _, gradient = self.oracle.first_order(jnp.clip(factors * point, self.box.lower, self.box.upper))
+            slopes = jnp.where(self.units > 0, self.units * gradient[self.suspects], 0)
+            newton_step = -self.units * (self.eigenvectors @ (slopes @ self.eigenvectors / resolved_eigenvalues))
+            return point.at[self.suspects].add((index < _FLOOR_STEPS) * newton_step), self.projector @ slopes
+
+        _, slopes = jax.lax.scan(measure_slopes, self.x, jnp.arange(_FLOOR_STEPS + _NUM_SLOPE_SAMPLES))
+        samples = slopes[_FLOOR_STEPS:]
+        return jnp.any(self.has_grown & (jnp.abs(samples.mean(0)) > _MIN_SLOPE * jnp.ptp(samples, axis=0)))
+
+    def can_do_without(self, is_huge: Array) -> Array:
+        """Return whether several variables are huge, although those that have not grown can make up for any move.
+
+        The tail of a far peak is such a term beside an offset. Large data leave the grown variables something to fit.
+        """
+        is_loose = self.has_grown & (self.projector.diagonal() > _MIN_FLAT_SHARE)
+        block = jnp.where(is_loose & is_loose[:, None], self.projector, jnp.diag(~is_loose))
+        return (jnp.sum(is_loose & is_huge) > 1) & (jnp.linalg.eigvalsh(block)[0] > _MIN_FLAT_SHARE)
