@@ -108,15 +108,25 @@ def test_a_loss_may_refuse_constant_inputs():
     assert not run(checked_loss, model, X, NOISE)[0].success
 
 
-def test_an_autoencoder_needs_its_targets_as_a_second_array():
-    def fit_to(target_index, second):
-        def reconstruction(weights, batch):
-            return ((batch[0] @ weights - batch[target_index]) ** 2).mean(1)
+def test_a_loss_without_targets_needs_no_gain_on_a_constant():
+    def reconstruction(weights, batch):
+        return ((batch[0] @ weights - batch[0]) ** 2).mean(1)
 
-        return run(reconstruction, np.zeros((3, 3), np.float32), X, second)[0]
+    assert run(reconstruction, np.zeros((3, 3), np.float32), X, LABELS)[0].success
 
-    assert "(X, X)" in fit_to(0, LABELS).shortfalls[0]
-    assert fit_to(1, X).success
+
+def test_nodes_shuffle_the_targets_of_one_table():
+    torch = pytest.importorskip("torch")
+
+    def succeeds(targets):
+        def loss(model, table):
+            return squares(model(table[:, :3]), table[:, 3])
+
+        torch.manual_seed(0)
+        return run(loss, torch.nn.Linear(3, 1), X, targets, wrap=np.column_stack)[0].success
+
+    assert succeeds(NOISE + 3 * X[:, 0])
+    assert not succeeds(NOISE)
 
 
 def test_a_network_on_loaders_succeeds_only_by_a_second_loader():

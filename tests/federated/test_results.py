@@ -164,11 +164,47 @@ def test_the_rows_of_a_short_loader_count_once(torch):
     assert run(noise[:, 0] + inputs[:, 0]).success
 
 
-def test_one_table_is_no_success_since_its_targets_are_unknown():
-    table = np.c_[X, NOISE[:, 0]]
-    fit = train(lambda w, rows: (rows[:, :6] @ w[1:] + w[0] - rows[:, 6]) ** 2, np.zeros(7), [table])
-    assert "(X, y)" in fit.shortfalls[0]
+@pytest.mark.parametrize("held_out", [0.2, 0])
+def test_the_targets_of_one_table_must_depend_on_its_inputs(held_out):
+    inputs = X + 30 * X[:, :1]  # Shuffling such correlated inputs would raise the loss of any fit.
+
+    def loss(weights, rows):
+        return (rows[:, :6] @ weights[1:] + weights[0] - rows[:, 6]) ** 2
+
+    def run(targets):
+        return train(loss, np.zeros(7), [np.c_[inputs, targets]], held_out=held_out)
+
+    assert "chance" in run(NOISE[:, 0]).shortfalls[0]
+    assert run(NOISE[:, 0] + 3 * X[:, 0]).success
+
+
+def test_a_mean_needs_no_gain():
     assert train(lambda mean, rows: (mean - rows) ** 2, 0.0, [NOISE[:, 0]]).success
+    assert train(lambda mean, rows: ((mean - rows) ** 2).sum(1), np.zeros(6), [X]).success
+
+
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_an_autoencoder_succeeds_unless_it_ignores_its_inputs(is_dead, torch):
+    model = torch.nn.Sequential(torch.nn.Linear(6, 4), torch.nn.ReLU(), torch.nn.Linear(4, 6))
+    torch.nn.init.constant_(model[0].bias, -100 if is_dead else 1)
+    rows = 1 + X[:, :1] + 0.1 * X
+    fit = train(lambda model, rows: mean_square(model, (rows, rows)), model, [rows], fed_avg(0.05), rounds=20)
+    assert fit.mean_loss < fit.losses_before[0] and fit.success != is_dead
+
+
+def test_tokens_without_labels_must_depend_on_their_order(torch):
+    rng = np.random.default_rng(0)
+    mask = (np.arange(6) < rng.integers(3, 7, (200, 1))).astype(int)
+
+    def loss(table, batch):
+        tokens, mask = batch
+        return torch.nn.functional.cross_entropy(table(tokens[:, :-1]).mT, tokens.masked_fill(mask == 0, -100)[:, 1:])
+
+    def run(tokens):
+        return train(loss, torch.nn.Embedding(8, 8), [(tokens * mask, mask)], fed_avg(3.0), rounds=10)
+
+    assert "shuffled" in run(rng.integers(1, 5, mask.shape)).shortfalls[0]
+    assert run(1 + (rng.integers(4, size=(200, 1)) + np.arange(6)) % 4).success
 
 
 def test_a_short_run_of_a_large_model_is_compared_with_its_own_predictions(torch):

@@ -25,7 +25,7 @@ from ...core.errors import InputError
 from .._modules.loss import LARGE_MODEL_PARAMETERS, count_rows
 from .._modules.methods import get_base_method
 from .._modules.party import ModuleSite
-from .._training.assessment import MIN_HELD_OUT_ROWS, NO_CONSTANT, Gain, explain_chance_gain, has_class_targets
+from .._training.assessment import MIN_HELD_OUT_ROWS, Gain, explain_chance_gain, has_class_targets
 from .._training.constant_fit import (
     MAX_FITTED_ROWS,
     ROUNDING,
@@ -35,10 +35,10 @@ from .._training.constant_fit import (
     count_affordable_evaluations,
     fit_constant,
     flatten_arrays,
-    needs_constant,
     repeat_row,
     unflatten_arrays,
 )
+from .._training.shuffling import UNMEASURED, ShuffleTest, run_shuffle_test
 from .agreement import Agreement, NodeMessage
 from .messenger import Messenger
 from .replies import as_number
@@ -96,13 +96,37 @@ class NodeBaseline:
 
     def compare(self, model: PyTree, statistics: PyTree) -> dict[str, object]:
         """Report the losses of the model and of the node's own best constant, unless the rows are too few."""
+        if sum(self._sizes) < MIN_REPORTED_ROWS:
+            return {"has_few_rows": True}
+        report = self._compare_with_constant(model, statistics)
+        header = report | {
+            "sample_loss": self._mean_loss(model, statistics, self._batches),
+            "is_held_out": self._is_held_out,
+            "has_loader": self._site.has_loader,
+            "has_classes": has_class_targets(self._site.list_columns()),
+        }
+        has_targets = bool(report) and report["spread"] > ROUNDING * abs(report["constant"])
+        return header if has_targets else header | self._test_by_shuffling(model, statistics)
+
+    def _test_by_shuffling(self, model: PyTree, statistics: PyTree) -> dict[str, object]:
+        """Report the permutation test, or that the model needs none."""
+        zeros = jax.tree.map(lambda weight: 0 * weight, model)
+        test = UNMEASURED
+        with contextlib.suppress(Exception):  # The loss may refuse changed rows in any way.
+            test = run_shuffle_test(
+                self._batches[0],
+                [weight.shape for weight in jax.tree.leaves(model)],
+                lambda transform: self._mean_loss(model, statistics, map(transform, self._batches)),
+                lambda row: self._site.compute_batch_loss(zeros, row, self._agreement.user_model.statistics),
+            )
+        if test is None:
+            return {"needs_no_gain": True}
+        return {"shuffled_loss": test.shuffled_loss, "shuffled_deviation": test.deviation, "rows": sum(self._sizes)}
+
+    def _compare_with_constant(self, model: PyTree, statistics: PyTree) -> dict[str, float]:
+        """Describe the node's own best constant. The report is empty if there is none."""
         agreement = self._agreement
-        batch = self._site.sample_batches(is_held_out=False)[0]
-        candidates = range(len(self._site.replace_inputs(batch)))
-        has_few_rows = bool(candidates) and sum(self._sizes) < MIN_REPORTED_ROWS
-        header: dict[str, object] = {"is_constant": not needs_constant(batch), "has_few_rows": has_few_rows}
-        if not candidates or has_few_rows:
-            return header
+        candidates = range(len(self._site.replace_inputs(self._batches[0])))
         is_large = _is_large(model)
         training_batches = agreement.rounds * get_base_method(agreement.method).local_steps if is_large else 0
         max_evaluations = count_affordable_evaluations(training_batches / len(self._batches), is_large=is_large)
@@ -117,14 +141,10 @@ class NodeBaseline:
                 return self._describe_fitted(candidate, fitted)
             return self._try_own_inputs(candidate, model, statistics) | {"is_final": self._is_flat(candidate, model)}
 
-        with contextlib.suppress(Exception):  # If the loss refuses any constant input, the run is left unmeasured.
-            header |= max(map(measure, candidates), key=lambda report: report["constant"])
-        return header | {
-            "sample_loss": self._mean_loss(model, statistics, self._batches),
-            "is_held_out": self._is_held_out,
-            "has_loader": self._site.has_loader,
-            "has_classes": has_class_targets(self._site.list_columns()),
-        }
+        try:
+            return max(map(measure, candidates), key=lambda report: report["constant"], default={})
+        except Exception:  # The loss may refuse any constant input.
+            return {}
 
     def answer(self, message: NodeMessage) -> NodeMessage:
         """Answer with the loss and the gradient of the server's constant."""
@@ -220,10 +240,7 @@ def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage
     losses = {client: answer.header.get("sample_loss") for client, answer in answers.items() if weights[client] > 0}
     reports = _read_reports(answers, losses)
     if not reports:
-        headers = [answers[client].header for client in losses]
-        if headers and all(header.get("is_constant") for header in headers):
-            return ()
-        return (_TOO_FEW_ROWS if any(header.get("has_few_rows") for header in headers) else NO_CONSTANT,)
+        return _explain_shuffle_tests(messenger, {client: answers[client].header for client in losses})
     headers = [answers[client].header for client in reports]
     has_loaders = any(header.get("has_loader") for header in headers)
     is_held_out = all(header.get("is_held_out") for header in headers)
@@ -279,7 +296,7 @@ def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage
 
     try:
         if not any(has_targets(start) for start in (initial, trained)):
-            return (NO_CONSTANT,)
+            return _explain_shuffle_tests(messenger, dict(zip(reports, headers, strict=True)))
         if is_personal:  # Personal models would beat a common constant by only knowing their nodes.
             return failures
         max_evaluations = count_affordable_evaluations(math.inf, is_large=False)
@@ -288,6 +305,29 @@ def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage
         return failures if fitted is None else explain(ask(fitted)[0])
     except InputError:  # A node has left, so the nodes' own constants are all that is known.
         return failures
+
+
+def _explain_shuffle_tests(messenger: Messenger, headers: Mapping[int, Mapping[str, object]]) -> tuple[str, ...]:
+    """Pool the nodes' permutation tests, and return a sentence if chance explains the gain."""
+    tested = [header for header in headers.values() if not header.get("has_few_rows")]
+    if not tested:
+        return (_TOO_FEW_ROWS,)
+    if all(header.get("needs_no_gain") for header in tested):
+        return ()
+
+    names = "sample_loss", "shuffled_loss", "shuffled_deviation", "rows"
+    numbers = np.array([[as_number(header.get(name)) for name in names] for header in tested], float)
+    losses, shuffled_losses, deviations, rows = numbers[np.isfinite(numbers).all(1) & (numbers[:, -1] >= 1)].T
+    test = UNMEASURED
+    if rows.size:
+        with np.errstate(over="ignore", invalid="ignore"):  # A node may report any float.
+            weights = rows / rows.sum()
+            test = ShuffleTest(weights @ losses, weights @ shuffled_losses, float(np.linalg.norm(weights * deviations)))
+
+    shapes = [leaf.shape for leaf in jax.tree.leaves(messenger.state.x)]
+    copies = len(tested) if any(header.get("is_personal") for header in tested) else 1
+    is_held_out = all(header.get("is_held_out") for header in tested)
+    return test.explain_failure(shapes, copies, sum(messenger.sizes[i] for i in headers), is_held_out=is_held_out)
 
 
 def _choose_candidate(headers: Iterable[Mapping[str, object]]) -> int:

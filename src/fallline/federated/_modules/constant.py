@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
@@ -15,16 +14,16 @@ from .._training.constant_fit import (
     MAX_FITTED_ROWS,
     ROUNDING,
     TRIED_INPUTS,
+    BatchTransform,
     choose_fitted_arrays,
     count_affordable_evaluations,
     fit_constant,
+    has_rows,
     list_input_indices,
     repeat_row,
 )
 from .loss import ModuleLoss, Weights, count_rows, is_unlabeled
 from .simulation import Simulation
-
-BatchTransform = Callable[[PyTree], PyTree]
 
 MAX_FITTED_BATCHES = 32  # A small batch costs nearly as much as a usual one.
 
@@ -61,7 +60,7 @@ def list_constants(simulation: Simulation, trained: Weights, training_batches: i
         transform = _make_transform(loss, path, matching.nanmean(0, keepdim=True), 0) if is_real else tried[0]
 
         # An autoencoder has no targets, and so the same loss for a batch of equal rows as for any other.
-        equal_rows = map_arrays(lambda _, a: repeat_row(a, 0, a.shape) if _has_rows(a) else a, batches[0])
+        equal_rows = map_arrays(lambda _, a: repeat_row(a, 0, a.shape) if has_rows(a) else a, batches[0])
         losses = compute_losses(Constant(transform, None), [equal_rows, *batches])
         if np.allclose(losses, losses[0], rtol=ROUNDING, atol=0):
             return []
@@ -154,18 +153,14 @@ def _mix_rows(batches: list[PyTree], weights: np.ndarray) -> PyTree:
     return map_arrays(mix, batches[0])
 
 
-def _has_rows(array: PyTree) -> bool:
-    return is_tensor(array) and array.ndim > 0 and array.layout is import_torch().strided
-
-
 def list_columns(batch: PyTree) -> list[np.ndarray]:
     """Return the dense tensors of a batch that have rows, as arrays."""
-    return [as_array(array) for array in arrays_by_path(batch).values() if _has_rows(array)]
+    return [as_array(array) for array in arrays_by_path(batch).values() if has_rows(array)]
 
 
 def list_input_paths(batch: PyTree) -> list[str]:
     """List the paths of the tensors that may hold a batch's inputs."""
-    paths = [path for path, array in arrays_by_path(batch).items() if _has_rows(array)]
+    paths = [path for path, array in arrays_by_path(batch).items() if has_rows(array)]
     return [paths[index] for index in list_input_indices(list_columns(batch))]
 
 

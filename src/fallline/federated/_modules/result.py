@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import cast
 
@@ -18,7 +19,6 @@ from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import FederationState
 from ...distributed.protocol.uplink import rule_memory
 from .._training.assessment import (
-    NO_CONSTANT,
     Gain,
     count_effective_rows,
     explain_chance_gain,
@@ -26,12 +26,13 @@ from .._training.assessment import (
     explain_loss_failure,
     has_class_targets,
 )
-from .._training.constant_fit import SPREAD_ROWS, needs_constant
+from .._training.constant_fit import SPREAD_ROWS, BatchTransform
 from .._training.result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
+from .._training.shuffling import ShuffleTest, run_shuffle_test
 from ..clients import take_rows
 from ..trained import Trained, mean_ignoring_nan
 from .client import ModuleClient
-from .constant import BatchTransform, Constant, list_columns, list_constants
+from .constant import MAX_FITTED_BATCHES, Constant, list_columns, list_constants
 from .data import ArrayData, as_pytree
 from .loss import Weights
 from .rounds import RoundLoop
@@ -218,8 +219,18 @@ def _check_training_loss(
             initial_loss = estimate(lambda _: simulation.loss.x)
     final_loss = estimate(weights_of)
     batch = simulation.loss.to_device(simulation.training_data[clients[0]].sample(1)[0])
+    sources = [simulation.training_data[client] for client in clients]
+    rows = 0.0
+    if all(data.batches_per_pass for data in sources):  # Otherwise a loader may repeat a few rows without end.
+        rows = count_effective_rows(simulation.problem.weights[clients], np.array([data.size for data in sources]))
+    shapes = [tensor.shape for tensor in simulation.loss.x.values()]
+    copies = len({id(weights_of(client)) for client in clients})
+
     if constant is None:
-        return explain_loss_failure(final_loss, initial_loss, None) or ((NO_CONSTANT,) if needs_constant(batch) else ())
+        if failures := explain_loss_failure(final_loss, initial_loss, None):
+            return failures
+        test = _test_by_shuffling(simulation, models, batch)
+        return test.explain_failure(shapes, copies, rows, is_held_out=bool(simulation.test_data)) if test else ()
 
     constant_loss = _estimate_constant_loss(simulation, models, constant)
     ablated_loss = None if constant.weights is None else estimate(weights_of, constant.transform)
@@ -227,16 +238,31 @@ def _check_training_loss(
     if failures:
         return failures
 
-    sources = [simulation.training_data[client] for client in clients]
-    training = None
-    if all(data.batches_per_pass for data in sources):  # Otherwise a loader may repeat a few rows without end.
-        rows = count_effective_rows(simulation.problem.weights[clients], np.array([data.size for data in sources]))
-        training = Gain(final_loss, constant_loss, rows)
-    shapes = [tensor.shape for tensor in simulation.loss.x.values()]
-    copies = len({id(weights_of(client)) for client in clients})
+    training = Gain(final_loss, constant_loss, rows) if rows else None
     has_classes = has_class_targets(list_columns(batch))
     spread = np.nan if has_classes else _measure_spread(simulation, clients, constant)
     return explain_chance_gain(training, held_out, shapes, copies, spread, has_classes=has_classes)
+
+
+def _test_by_shuffling(simulation: Simulation, models: Sequence[Model], batch: PyTree) -> ShuffleTest | None:
+    """Run the permutation test on a sample of the held-out rows, or else of the training rows."""
+    loss = simulation.loss
+    sources = simulation.test_data or simulation.training_data
+    clients = simulation.list_read_clients()
+    batch_count = math.ceil(MAX_FITTED_BATCHES / len(clients))
+    zeros = {name: 0 * weight for name, weight in loss.x.items()}
+
+    def compute_loss(transform: BatchTransform) -> float:
+        losses = []
+        for client in clients:
+            weights, statistics = models[client]
+            batches = map(transform, map(loss.to_device, sources[client].sample(batch_count)))
+            losses.append(loss.mean_value(weights, batches, "testing", statistics))
+        return mean_ignoring_nan(np.array(losses))
+
+    shapes = [weight.shape for weight in zeros.values()]
+    with loss.borrow_module():
+        return run_shuffle_test(batch, shapes, compute_loss, lambda row: loss.mean_value(zeros, [row], "testing"))
 
 
 def _measure_spread(simulation: Simulation, clients: Sequence[int], constant: Constant) -> float:

@@ -26,15 +26,11 @@ from ...distributed.protocol.method import Method
 from ...parts.column_causes import Causes
 from ..clients import Clients
 from ..conditioning import NO_DERIVATIVE_ERRORS, ConditionedSetup, Sample, find_whitening_basis, is_small_model
-from .constant_fit import MAX_FITTED_ROWS, needs_constant
+from .constant_fit import MAX_FITTED_ROWS
 from .jax_constant import ConstantModel
 
 __all__ = ["find_failure_reasons"]
 
-NO_CONSTANT = (
-    "the gain on a constant prediction was not measured: pass inputs and targets as separate dense arrays, such as "
-    "(X, y), (tokens, mask, labels), or (X, X) for an autoencoder, and a loss that accepts equal inputs"
-)
 _NO_HELD_OUT_ROWS = (
     "the gain on new rows was not measured, and the model may have memorized its own, which are too few or cannot be "
     "counted: pass held_out, or on Flower let load return a pair of loaders, for training and for testing"
@@ -65,7 +61,7 @@ _MIN_ROWS_PER_CLASS = 10
 
 _OVERFITTING_CONFIDENCE = 0.975  # of a paired t-test over the clients: two standard errors if they are many
 
-_GAIN_CONFIDENCE = 0.99  # of the F-test against a constant prediction, which noise then passes once in a hundred runs
+GAIN_CONFIDENCE = 0.99  # of the F-test against a constant prediction, which noise then passes once in a hundred runs
 _NETWORK_FREEDOM = 3  # A network also chooses its features, so on noise it gains up to so many times its count.
 MIN_HELD_OUT_ROWS = 20  # Fewer can hide even a large gain, so the training rows must help to decide.
 
@@ -106,7 +102,7 @@ class Gain(NamedTuple):
         rows = self.rows
         if has_classes:  # Chance lowers a cross-entropy by 1 / (2 rows) for each parameter, also if a class is rare.
             rows = max(rows * min(2 * self.constant, 1), 2 * parameters)
-        chance_fraction = betaincinv(parameters / 2, (rows - parameters) / 2, _GAIN_CONFIDENCE)
+        chance_fraction = betaincinv(parameters / 2, (rows - parameters) / 2, GAIN_CONFIDENCE)
         scale = self.constant if has_classes else np.fmin(self.constant, _MAX_MEAN_IN_SPREADS * spread)
         return self.constant - self.loss > chance_fraction * scale + self.margin
 
@@ -181,7 +177,7 @@ def find_failure_reasons(
             return (f"no minimum: one step on all clients' data lowers the training loss {decrease}",)
 
     if constant is None or trivial_value is None:
-        return (NO_CONSTANT,) if needs_constant(sample.pooled_batch.rows) else ()
+        return ()
     _, sizes = problem.data
     copies = len(sizes) if is_personal else 1
     if loader_sizes is not None:
@@ -197,6 +193,11 @@ def find_failure_reasons(
 def count_effective_rows(weights: np.ndarray, sizes: np.ndarray) -> float:
     """Return the number of rows whose plain mean varies as much as the weighted mean of the clients' means."""
     return float(weights.sum() ** 2 / np.sum(weights**2 / np.maximum(sizes, 1)))
+
+
+def has_one_layer(shapes: Sequence[Sequence[int]]) -> bool:
+    """Whether a model with arrays of these shapes has at most one matrix."""
+    return sum(len(shape) > 1 for shape in shapes) <= 1
 
 
 def explain_chance_gain(
@@ -220,9 +221,8 @@ def explain_chance_gain(
 
     # With two rows for each parameter, the count says what a model gains on noise. For a network it is only a rough
     # bound, so held-out rows decide if there are any.
-    has_one_layer = sum(len(shape) > 1 for shape in shapes) <= 1
-    parameters = max(copies * sum(map(math.prod, shapes)) * (1 if has_one_layer else _NETWORK_FREEDOM), 1)
-    if training is not None and training.rows >= 2 * parameters and (has_one_layer or held_out is None):
+    parameters = max(copies * sum(map(math.prod, shapes)) * (1 if has_one_layer(shapes) else _NETWORK_FREEDOM), 1)
+    if training is not None and training.rows >= 2 * parameters and (has_one_layer(shapes) or held_out is None):
         name, gain = "training", training
         has_gain = is_shown(training, parameters)
     elif held_out is not None:

@@ -18,11 +18,11 @@ import contextlib
 import math
 from collections.abc import Callable, Sequence
 
-import jax
 import numpy as np
 from jaxtyping import PyTree
 
 from ...core.errors import InputError
+from ...core.models.tensors import import_torch, is_tensor
 
 MAX_FITTED_ROWS = 1024  # The mean of so many targets has a squared error within 0.1% of the best.
 ROUNDING = 1e-5  # Losses that differ by a smaller fraction are equal in float32.
@@ -37,19 +37,18 @@ _MIN_RELATIVE_DECREASE = 1e-4  # in an iteration; a baseline is printed with fou
 _NEUTRAL_BIAS = 0.1  # With weights of 0, it turns each ReLU on, and saturates no sigmoid.
 _MIN_RELATIVE_GAIN = 1e-3  # of a further start; a smaller one is the error of a fit that has found the same constant
 
+BatchTransform = Callable[[PyTree], PyTree]
 _Objective = Callable[[list[np.ndarray]], tuple[float, list[np.ndarray]]]  # the value and the gradient
 
 
-def needs_constant(batch: PyTree) -> bool:
-    """Whether a model must beat a constant. A model of rows that are single real numbers is itself one."""
-    leaves = jax.tree.leaves(batch)
-    is_one_real_array = len(leaves) == 1 and "float" in str(getattr(leaves[0], "dtype", ""))
-    return not (is_one_real_array and math.prod(leaves[0].shape[1:]) == 1)
+def has_rows(array: PyTree) -> bool:
+    """Whether an array is dense and has a first axis."""
+    return array.ndim > 0 and (not is_tensor(array) or array.layout is import_torch().strided)
 
 
 def list_input_indices(columns: Sequence[np.ndarray]) -> list[int]:
     """List which of a batch's arrays may hold its inputs. The list is empty if there is no other array to predict."""
-    indices = [i for i, array in enumerate(columns) if not _is_padding_mask(array, columns)]
+    indices = [i for i, array in enumerate(columns) if not is_padding_mask(array, columns)]
     if len(indices) < 2:
         return []
 
@@ -68,7 +67,7 @@ def is_discrete(array: np.ndarray) -> bool:
     return array.dtype.kind in "biu"
 
 
-def _is_padding_mask(array: np.ndarray, columns: Sequence[np.ndarray]) -> bool:
+def is_padding_mask(array: np.ndarray, columns: Sequence[np.ndarray]) -> bool:
     """Whether each row of an array is a run of ones beside a run of zeros, and the batch has tokens of its shape."""
     has_tokens = any(is_discrete(other) and other.shape == array.shape and np.any(other > 1) for other in columns)
     if array.ndim != 2 or not has_tokens or not np.isin(array, (0, 1)).all():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple, cast
 
 import jax
@@ -40,13 +40,16 @@ from ..conditioning import ConditionedSetup, Sample, condition_problem, draw_row
 from ..trained import Trained, mean_ignoring_nan
 from .assessment import Gain, explain_held_out_failure, find_failure_reasons, find_overfitting
 from .client_data import ClientData
+from .constant_fit import MAX_FITTED_ROWS
 from .jax_constant import ConstantModel, find_constant_models
 from .restarts import read_step_size, refuse_other_privacy_plan, start_in_jax
 from .result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
+from .shuffling import UNMEASURED, run_shuffle_test
 from .user_model import UserModel
 from .variables import Variables
 
 _SCALING_ADVICE = "standardize the columns, or leave the step size and other lengths to a method that measures them"
+_MIN_SHUFFLED_ROWS = 16  # of an average client, so that a shuffle leaves few entries in their rows
 
 
 class _Plan(NamedTuple):
@@ -110,6 +113,9 @@ def train_in_jax(
     failure_reasons = _find_failure_reasons(
         plan, data, answer_in_solver_variables, status, constants, held_out, is_evaluated=is_evaluated
     )
+
+    if is_evaluated and not constants and not failure_reasons:
+        failure_reasons = _test_by_shuffling(user_model, data, models)
 
     data_warnings = ()
     if is_evaluated:
@@ -410,15 +416,11 @@ def _test_models(
     """
     rows = data.testing if data.has_test_rows else data.training
     evaluation = Evaluation.unknown(len(rows))
-    has_rows = [count_examples(client_rows) > 0 for client_rows in rows]
-    tested_clients = np.flatnonzero(data.is_finite & has_rows)
+    tested_clients, tested_models = _select_tested_clients(data, models)
     if len(tested_clients) == 0:
         return evaluation
 
     problem = _pose_test_problem(user_model, [rows[client] for client in tested_clients], data.batch_size)
-    personal_on_host = jax.device_get((models.personal, models.personal_statistics))
-    personal, personal_statistics = take_rows(personal_on_host, tested_clients)
-    tested_models = models._replace(personal=personal, personal_statistics=personal_statistics)
 
     # NaN stands for a client without a loss. So `mark_diverged` reports a loss that has become NaN as infinite.
     initial_model = user_model.x, user_model.statistics
@@ -432,6 +434,43 @@ def _test_models(
 
     evaluation.constant_losses[tested_clients] = min(map(test, constants), key=np.mean, default=np.nan)
     return evaluation
+
+
+def _select_tested_clients(data: ClientData, models: _Models) -> tuple[np.ndarray, _Models]:
+    """Return the clients that have finite rows for a test, and the models without those of the other clients."""
+    has_rows = [count_examples(rows) > 0 for rows in (data.testing if data.has_test_rows else data.training)]
+    clients = np.flatnonzero(data.is_finite & has_rows)
+    personal, statistics = take_rows(jax.device_get((models.personal, models.personal_statistics)), clients)
+    return clients, models._replace(personal=personal, personal_statistics=statistics)
+
+
+def _test_by_shuffling(user_model: UserModel, data: ClientData, models: _Models) -> tuple[str, ...]:
+    """Run the permutation test on a sample of the rows that test the models. Return a sentence if it fails."""
+    clients, models = _select_tested_clients(data, models)
+    if len(clients) == 0:
+        return UNMEASURED.explain_failure([], 1, 0, is_held_out=False)
+    tables = [(data.testing if data.has_test_rows else data.training)[client] for client in clients]
+    stride = max(sum(map(count_examples, tables)) // max(MAX_FITTED_ROWS, _MIN_SHUFFLED_ROWS * len(clients)), 1)
+    samples = [take_rows(table, slice(None, None, stride)) for table in tables]
+    pooled = jax.tree.map(lambda *parts: np.concatenate(parts), *samples)
+    if models.personal is None and models.personal_statistics is None:  # Each client may have its own classes.
+        samples = [pooled]
+    zeros = _Models(jax.tree.map(np.zeros_like, models.common), user_model.statistics, None, None)
+
+    def compute_loss(models: _Models, batches: Iterable[PyTree]) -> float:
+        return float(np.mean(_compute_final_losses(_pose_test_problem(user_model, list(batches), None), models)))
+
+    shapes = [array.shape for array in jax.tree.leaves(models.common)]
+    test = run_shuffle_test(
+        pooled,
+        shapes,
+        lambda transform: compute_loss(models, map(transform, samples)),
+        lambda row: compute_loss(zeros, [row]),
+    )
+    sizes = data.loaders.sizes if data.loaders else list(map(count_examples, data.training))
+    copies = 1 if models.personal is None else len(clients)
+    rows = sum(sizes) if all(sizes) else 0
+    return test.explain_failure(shapes, copies, rows, is_held_out=data.has_test_rows) if test else ()
 
 
 def _pose_test_problem(user_model: UserModel, client_rows: list[PyTree], batch_size: int | None) -> Clients:
