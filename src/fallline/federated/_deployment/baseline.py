@@ -99,7 +99,8 @@ class NodeBaseline:
         if sum(self._sizes) < MIN_REPORTED_ROWS:
             return {"has_few_rows": True}
         report = self._compare_with_constant(model, statistics)
-        header = report | {
+        header: dict[str, object] = {
+            **report,
             "sample_loss": self._mean_loss(model, statistics, self._batches),
             "is_held_out": self._is_held_out,
             "has_loader": self._site.has_loader,
