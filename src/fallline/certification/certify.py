@@ -228,9 +228,7 @@ def _certify_large_point_by_gradient(
         tolerance = limits.tolerance_for_dtype(trees.real_dtype(prepared.x))
         with reraising_callback_errors():
             evaluation = evaluate_jax_gradient(prepared)
-            return certify_by_gradient_step(
-                evaluation, x=None, tolerance=tolerance, limits=limits, start_time=start_time
-            )
+            return certify_by_gradient_step(evaluation, tolerance, limits, start_time)
 
 
 def _try_low_memory_tests(
@@ -251,13 +249,7 @@ def _try_low_memory_tests(
     is_half_precision = adapter.machine_epsilon > np.finfo(np.float32).eps
     if is_dense_hessian_too_costly or is_half_precision:
         tolerance = limits.tolerance_for_dtype(adapter.dtype)
-        certificate = certify_by_gradient_step(
-            evaluate_module_gradient(problem, x),
-            x=None,
-            tolerance=tolerance,
-            limits=limits,
-            start_time=start_time,
-        )
+        certificate = certify_by_gradient_step(evaluate_module_gradient(problem, x), tolerance, limits, start_time)
         if certificate:
             return certificate
 

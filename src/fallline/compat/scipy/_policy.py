@@ -16,7 +16,7 @@ from ...core.errors import InputError
 from ...core.results.certificate import Verdict
 from ...core.results.status import Ending
 from ._near_end import find_saddle_escape, search_by_nelder_mead
-from ._stages import MinimizeStages, with_termination
+from ._stages import MinimizeStages
 from .arguments import CallsExhausted
 
 __all__ = ["run_stages"]
@@ -333,7 +333,7 @@ def _extend_trial(stages: MinimizeStages, scipy_result: OptimizeResult, newton_r
 
     # The user cannot raise the internal step limit of a trial, so the status must not name that limit as the cause.
     if has_hit_internal_limit(extended_trial):
-        return extended_trial._replace(run=with_termination(extended_trial.run, Ending.UNCERTIFIED))
+        return extended_trial._replace(run=extended_trial.run.with_ending(Ending.UNCERTIFIED))
     return extended_trial
 
 

@@ -19,7 +19,6 @@ from ...core.results.status import Ending
 from ._errors import is_from_user
 from ._gauss_newton_check import passes_for_minimum
 from ._residuals import CountedResiduals, SparseResiduals
-from ._stages import with_termination
 from .arguments import CallsExhausted
 
 __all__ = ["Tolerances", "solve_least_squares"]
@@ -152,7 +151,7 @@ def solve_least_squares(solver: DefaultSolver, method: str, tolerances: Toleranc
         function.recall(progress.x, progress.residuals)
         run = run_on_host("TrustRegion", _report_only_start, problem, progress.x, 0, solver.options)
         has_converged = progress.has_stayed_at(progress.converged_value)
-        return Solved(with_termination(run, Ending.CONVERGED if has_converged else Ending.STEP_LIMIT))
+        return Solved(run.with_ending(Ending.CONVERGED if has_converged else Ending.STEP_LIMIT))
     finally:
         function.measures_noise = True
     return solved
@@ -206,7 +205,7 @@ def _run_methods(
 
     # The solver records any stop by the test as an interruption, but meeting the user's tolerance is convergence.
     if stopping_test.meets_tolerance and not stopping_test.is_stopped_by_user:
-        return Solved(with_termination(solved.run, Ending.CONVERGED))
+        return Solved(solved.run.with_ending(Ending.CONVERGED))
     return solved
 
 

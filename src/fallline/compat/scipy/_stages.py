@@ -16,7 +16,7 @@ from scipy.optimize import Bounds, OptimizeResult, OptimizeWarning
 from ..._engine.certificate.examine import certify_point
 from ..._engine.certificate.limits import CertificateLimits
 from ..._engine.constrained.multipliers import estimate_multipliers
-from ..._engine.loop import Run, run_on_host
+from ..._engine.loop import run_on_host
 from ..._engine.problem.active_set import ActiveSetModel
 from ..._engine.problem.differences import Numerical
 from ..._engine.problem.objectives import Scalar
@@ -36,7 +36,7 @@ from ._near_end import refine_by_newton
 from ._problem import functions_of, problem_of
 from .arguments import Callback, CallsExhausted, Counted, Products, message, split_bounds, vector
 
-__all__ = ["METHODS", "MinimizeStages", "with_termination"]
+__all__ = ["METHODS", "MinimizeStages"]
 
 _WITHOUT_DERIVATIVES = ("nelder-mead", "powell", "cobyla", "cobyqa")
 _WITH_HESSIAN = ("newton-cg", "trust-constr", "dogleg", "trust-ncg", "trust-exact", "trust-krylov")
@@ -58,11 +58,6 @@ _OTHER_OPTIONS = """accuracy adaptive barrier_tol c1 c2 catol direc disp eps eta
     initial_constr_penalty initial_simplex initial_tr_radius initial_trust_radius iprint max_trust_radius maxCGit maxcor
     maxfev maxfun maxiter maxls mesg_num minfev norm offset rescale rhobeg scale sparse_jacobian stepmx
     subproblem_maxiter verbose workers"""
-
-
-def with_termination(run: Run, ending: Ending) -> Run:
-    """Return the run with another reason for its end."""
-    return run._replace(status=dataclasses.replace(run.status, code=np.int32(ending)))
 
 
 class MinimizeStages:
@@ -441,7 +436,7 @@ class MinimizeStages:
     def search_kinks(self, solver_run: Solved, steps: int) -> Solved:
         """Continue a run by at most `steps` steps of the search across kinks, which follows only a converged run."""
         solver = DefaultSolver(self.problem, solver_run.run.steps + steps, step_callback=self._after_solver_step)
-        return solver.finish_and_certify(with_termination(solver_run.run, Ending.CONVERGED))
+        return solver.finish_and_certify(solver_run.run.with_ending(Ending.CONVERGED))
 
     def run_default_solver(self, x: np.ndarray, steps: int) -> Solved:
         """Run the default solver from `x` for at most `steps` steps, and certify its end."""

@@ -120,12 +120,12 @@ def evaluate_module_gradient(problem: TorchProblem, x: PyTree) -> GradientAtPoin
 
 
 def certify_by_gradient_step(
-    evaluation: GradientAtPoint, x: PyTree, tolerance: float, limits: CertificateLimits, start_time: float
+    evaluation: GradientAtPoint, tolerance: float, limits: CertificateLimits, start_time: float
 ) -> Certificate | None:
     """Try shorter and shorter steps against the gradient, for one that lowers the value about as predicted.
 
-    Return the certificate of `x` if such a step exists, if the precision is too low for more tests, or if the time
-    limit since `start_time` is over. Return None if the Hessian must decide.
+    Return a certificate, without its point, if such a step exists, if the precision is too low for more tests, or if
+    the time limit since `start_time` is over. Return None if the Hessian must decide.
     """
     value = evaluation.value
     gradient_norm = float(np.linalg.norm(evaluation.gradient))
@@ -136,7 +136,7 @@ def certify_by_gradient_step(
             value, tolerance, evaluation.gradient.size, gradient_norm, gradient_scale, calls=calls
         )
         measurements.seconds = time.perf_counter() - start_time
-        return issue_certificate(x, measurements, Finding(shape, reason))
+        return issue_certificate(None, measurements, Finding(shape, reason))
 
     if not np.isfinite(value):
         return conclude(Shape.SLOPED, "the value is not finite here")
