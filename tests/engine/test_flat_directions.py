@@ -834,3 +834,44 @@ def test_the_logit_of_a_rare_component_is_not_in_the_wrong_units():
     solution = fl.minimize(loss, np.array([0.0, 0, 1, 19]))
     assert solution.success
     np.testing.assert_allclose(jax.nn.softmax(solution.x[:2]), [0.96, 0.04], rtol=1e-3)
+
+
+def fit_in_jit(model, times, start):
+    return jax.jit(lambda y: fl.minimize(lambda p: jnp.sum((model(p, times, jnp) - y) ** 2), jnp.array(start)))
+
+
+def test_an_offset_does_not_excuse_an_exponential_that_has_become_a_line_in_jit(x32):
+    def decay(p, t, xp):
+        return p[0] * xp.exp(-p[1] * t) + p[2]
+
+    solve = fit_in_jit(decay, TIMES, [1, 0.1, 1])
+    for true in ([50, 0.01, 500], [50, 0.01, 5000], [5000, 0.1, 3e6]):
+        solution = solve(decay(true, TIMES, np) + 0.015 * np.random.default_rng(0).standard_normal(TIMES.size))
+        assert not solution.success or solution.x[1] == pytest.approx(true[1], rel=0.2)
+    assert solve(decay([5, 0.4, 2], TIMES, np)).success
+
+
+def test_an_offset_does_not_excuse_a_peak_outside_the_data_in_jit(x32):
+    def peak(p, t, xp):
+        return p[0] * xp.exp(-0.5 * ((t - p[1]) / p[2]) ** 2) + p[3]
+
+    times = np.linspace(20, 30, 60)
+    for start, true in (([1.0, 0, 1, 0], [300, 24, 2, 3e5]), ([1.0, 25, 1, 0], [300, 25, 9, 1.3e6])):
+        solution = fit_in_jit(peak, times, start)(peak(true, times, np))
+        assert not solution.success or solution.x[1] == pytest.approx(true[1], abs=1)
+
+
+def test_a_factorization_of_large_data_leaves_the_saddle_near_its_start_in_jit(x32):
+    random = np.random.default_rng(0)
+    matrix = 1e6 * (random.normal(size=(70, 2)) @ random.normal(size=(2, 40)) + 0.1 * random.normal(size=(70, 40)))
+    success, value = jax.jit(factorize)(matrix, 0.1 * random.normal(size=(110, 2)))
+    assert success
+    assert value == pytest.approx(least_error(matrix, 2), rel=1e-4)
+
+
+def test_small_entries_do_not_make_the_symmetry_of_large_factors_a_valley_in_jit(x32):
+    solve = jax.jit(factorize)
+    for seed in range(6):
+        random = np.random.default_rng(seed)
+        matrix = 1000 * (np.outer(*random.normal(size=(2, 10))) + 0.001 * random.normal(size=(10, 10)))
+        assert solve(matrix, random.normal(size=(20, 1)))[0]

@@ -32,14 +32,12 @@ __all__ = ["TracedOracle", "TrustRegion"]
 
 _LANCZOS_STEPS = 48  # of Lanczos' method: they find an eigenvalue that is 1% of the spectrum's width below the rest
 _ESCAPE_HALVINGS = 24  # halvings of the step along negative curvature, down to the precision of float32
-# of the largest curvature: far beyond what float32 leaves in a minimum's flat directions
-_CLEARLY_NEGATIVE_FRACTION = 1e-2
+_CLEARLY_NEGATIVE_FRACTION = 1e-2  # of the largest curvature; float32 leaves far less in a minimum's flat directions
 _NEAR_PROBE_IN_STEPS = 32.0  # Newton steps; beside a minimum as flat as x¹⁶ the value is higher again after so many
 _FAR_PROBE_DISTANCE = 1e-2  # of a variable's size; far enough for a rise that rounding errors cannot hide
 _PRODUCTS_PER_BLOCK = 64  # products that are computed at once; more gain no speed
 # of equilibration at each step, since the state holds no scale; one is exact for a diagonal Hessian
 _EQUILIBRATION_SWEEPS = 2
-
 _MIN_FAR_PROBE_IN_STEPS = 4 * _NEAR_PROBE_IN_STEPS  # the far probe lies well beyond the near one
 _ESCAPE_ROUNDINGS = 100  # an escape from a saddle must lower the value by this many machine epsilons
 _ESCAPE_NOISE = 1e-3  # the size of the random part of the unit direction in which a saddle is left
@@ -194,17 +192,13 @@ class TrustRegion(Solver):
         relative_step_length = jnp.max(jnp.abs(step) / jnp.maximum(jnp.abs(flat_x), 1))
         far_multiple = jnp.maximum(_MIN_FAR_PROBE_IN_STEPS, _FAR_PROBE_DISTANCE / relative_step_length)
         multiples = jnp.stack([_NEAR_PROBE_IN_STEPS, far_multiple])
-        points = self._project(flat_x + multiples[:, None] * step)
+        points = jnp.clip(flat_x + multiples[:, None] * step, *self.box)
         values = jax.vmap(lambda point: problem.value(oracle.unflatten(point)))(points)
 
         value_error = VALUE_ROUNDINGS * oracle.machine_epsilon * jnp.abs(state.value)
         near_gain, far_gain = state.value - values
         is_accelerating = far_gain * _NEAR_PROBE_IN_STEPS > 2 * near_gain * far_multiple
         return (near_gain > value_error) & (far_gain > value_error) & (is_accelerating | (far_gain > min_gain))
-
-    def _project(self, x: Array) -> Array:
-        """Return the nearest point within the bounds."""
-        return x if self.lower is None else jnp.clip(x, self.lower, self.upper)
 
     def _escape_saddle(self, problem: Problem, template: PyTree, current: Iterate) -> Iterate:
         """Search for a lower point along the most negative curvature, or along flat directions.
@@ -215,31 +209,37 @@ class TrustRegion(Solver):
         x, model = current.x, current.model
         is_free = self.box.is_free(x, current.gradient)
         min_decrease = _ESCAPE_ROUNDINGS * oracle.machine_epsilon * jnp.abs(current.value)
+        max_length = jnp.maximum(jnp.linalg.norm(x), 1)
         if model is None:
             # Lanczos' method finds the largest eigenvalue of −H in the variables without an active bound.
             multiply_by_hessian = oracle.products(x)
             random_vector = jax.random.normal(jax.random.key(0), x.shape, x.dtype)
             random_unit_vector = random_vector / jnp.linalg.norm(random_vector)
-            _, eigenvector = leading_eigenvector(
+            eigenvalue, eigenvector = leading_eigenvector(
                 lambda v: -multiply_by_hessian(is_free * v) * is_free, random_unit_vector, _LANCZOS_STEPS
             )
 
             # A small random part breaks symmetries, so that later steps can also use other directions of descent.
             curved_direction = eigenvector + _ESCAPE_NOISE * is_free * random_unit_vector
-            is_flat = is_free & (multiply_by_hessian(random_vector) == 0)
+            random_product = multiply_by_hessian(random_unit_vector)
+            is_flat = is_free & (random_product == 0)
             flat_directions = is_flat * jax.random.normal(jax.random.key(1), (_FLAT_DIRECTIONS, x.size), x.dtype)
             directions = jnp.vstack([curved_direction, flat_directions / jnp.sqrt(jnp.maximum(is_flat.sum(), 1))])
+
+            # Near a saddle of large data, only a step far longer than x changes the value.
+            is_saddle = eigenvalue > _CLEARLY_NEGATIVE_FRACTION * jnp.max(jnp.abs(is_free * random_product))
+            max_length = jnp.maximum(max_length, jnp.where(is_saddle, jnp.sqrt(jnp.abs(current.value) / eigenvalue), 0))
         else:
             coordinates = np.random.default_rng(0).standard_normal((_FLAT_DIRECTIONS, x.size)).astype(x.dtype)
             directions = jax.vmap(model.to_step)(coordinates * (model.eigenvalues <= model.eigenvalue_error))
             directions /= jnp.linalg.norm(directions, axis=1, keepdims=True)
             min_decrease += oracle.machine_epsilon * jnp.abs(current.first_value)  # An exact fit has only noise left.
 
-        positive_lengths = jnp.maximum(jnp.linalg.norm(x), 1) * 2.0 ** -jnp.arange(_ESCAPE_HALVINGS, dtype=x.dtype)
+        positive_lengths = max_length * 2.0 ** -jnp.arange(_ESCAPE_HALVINGS, dtype=x.dtype)
         lengths = jnp.concatenate([positive_lengths, -positive_lengths])
 
         def point_at(trial: Array) -> Array:
-            return self._project(x + lengths[trial % len(lengths)] * directions[trial // len(lengths)])
+            return jnp.clip(x + lengths[trial % len(lengths)] * directions[trial // len(lengths)], *self.box)
 
         trials = jnp.arange(len(lengths) * len(directions))
         values = jax.lax.map(lambda trial: problem.value(oracle.unflatten(point_at(trial))), trials)
@@ -248,11 +248,9 @@ class TrustRegion(Solver):
         value, gradient = oracle.first_order(lowest_point)
         has_succeeded = (value < current.value - min_decrease) & jnp.all(jnp.isfinite(gradient))
 
-        # `was_accepted` makes the next step build a new model.
-        lower_iterate = current._replace(
-            x=lowest_point, value=value, gradient=gradient, was_accepted=jnp.bool_(True), done=jnp.bool_(False)
-        )
-        return select_tree(has_succeeded, lower_iterate, current)
+        # The next step builds a new model, and chooses a new radius.
+        fresh = current._replace(radius=0 * current.radius, was_accepted=jnp.bool_(True), done=jnp.bool_(False))
+        return select_tree(has_succeeded, fresh._replace(x=lowest_point, value=value, gradient=gradient), current)
 
 
 def _propose_step(oracle: TracedOracle, box: Box, current: Iterate) -> tuple[Model | None, TrialStep, Array, Calls]:
@@ -305,24 +303,13 @@ def _is_stationary(box: Box, current: Iterate, scale: Array, eps: float) -> Arra
 
 def _placeholder_model(flat_x: Array) -> Model:
     """Return a dense model of zeros, with the shapes and the dtype that a model at `flat_x` has."""
-    scalar = jnp.zeros((), flat_x.dtype)
-    vector = jnp.zeros_like(flat_x)
-    matrix = jnp.zeros((flat_x.size, flat_x.size), flat_x.dtype)
-    return Model(
-        scale=vector,
-        eigenvalues=vector,
-        eigenvectors=matrix,
-        gradient_coordinates=vector,
-        eigenvalue_error=scalar,
-        gradient_error=scalar,
-    )
+    scalar, vector, matrix = (jnp.zeros((flat_x.size,) * rank, flat_x.dtype) for rank in range(3))
+    return Model(vector, vector, matrix, vector, eigenvalue_error=scalar, gradient_error=scalar)
 
 
 def _iterate_from_state(state: TrustRegionState) -> Iterate:
     """Return the `Iterate` with the same fields as the state, except that its point is a flat vector."""
-    fields = {name: getattr(state, name) for name in Iterate._fields}
-    fields["x"] = trees.flatten(state.x)
-    return Iterate(**fields)
+    return Iterate(*(getattr(state, name) for name in Iterate._fields))._replace(x=trees.flatten(state.x))
 
 
 def _reported_radius(iterate: Iterate, is_stuck: Array) -> Array:
@@ -398,7 +385,6 @@ def _multiply_rows(product: Callable[[Array], Array], basis: Array) -> Array:
     n = len(basis)
     if n <= _PRODUCTS_PER_BLOCK:
         return jax.vmap(product)(basis)
-    block = next(
-        k for k in range(_PRODUCTS_PER_BLOCK, 0, -1) if n % k == 0
-    )  # a smaller last block would be compiled separately
+    # A smaller last block would be compiled separately.
+    block = next(k for k in range(_PRODUCTS_PER_BLOCK, 0, -1) if n % k == 0)
     return jax.lax.map(product, basis, batch_size=block)

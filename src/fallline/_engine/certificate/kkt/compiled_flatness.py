@@ -69,45 +69,50 @@ class _EndOfRun:
         self.is_singular = self.model.eigenvalues[0] <= self.model.eigenvalue_error
         self.tolerance = default_tolerance(self.oracle.machine_epsilon)
         self.terms = self.curvatures @ self.x**2
-        magnitude = jnp.minimum(jnp.abs(state.first_value), self.terms)  # Beside a start of ones, tiny data vanish.
-        self.is_exact_fit = jnp.abs(state.value) <= self.tolerance**2 * magnitude
+
+        # A large offset in the data inflates both bounds, so only rounding errors may be left of the residuals.
+        rounding_level = (VALUE_ROUNDINGS * self.oracle.machine_epsilon) ** 2 * self.terms
+        self.is_exact_fit = abs(state.value) <= jnp.minimum(self.tolerance**2 * abs(state.first_value), rounding_level)
         self.has_hinges = bool(find_nonsmooth_operations(objective.value, state.x))
         self.first_gradient = trees.flatten(objective.gradient(self.oracle.unflatten(start)))
         self.negligible = self.tolerance * jnp.minimum(jnp.abs(state.value), jnp.abs(state.first_value))
         self.had_no_effect = jnp.abs(self.first_gradient) * self.start_sizes <= self.negligible
+        self.has_no_effect = self.curvatures * self.x**2 <= self.negligible
 
     def _value_within_bounds(self, flat_point: Array) -> Array:
         point = jnp.clip(flat_point, self.box.lower, self.box.upper)
         return self.oracle.problem.value(self.oracle.unflatten(point)).astype(point.dtype)
 
     def has_dormant_variables(self) -> Array:
-        """Return whether variables had no effect at either end of a run, but have one farther away."""
+        """Return whether flat variables did better at the start, or never had an effect but have one farther away."""
         x = self.x
         is_flat = self.curvatures * self.start_sizes**2 <= self.negligible
         is_dormant = is_flat & self.had_no_effect & ~self.is_exact_fit
         num_probes = is_dormant.any() * 2 * (_NUM_DOUBLINGS + min(x.size, MAX_DENSE_VARIABLES) - 1)
 
         # Behind a weight that has gone to 0 nothing could have an effect, so the flat variables return to the start.
-        origin = x if self.has_hinges else jnp.where(is_flat, self.start, x)
+        origin = x if self.has_hinges else jnp.where(is_flat & self.has_no_effect, self.start, x)
         level = self._value_within_bounds(origin)
         rounding_error = jnp.finfo(x.dtype).eps * jnp.abs(level)
+        min_change = self.tolerance * jnp.abs(level)
 
         def change_at(index: Array) -> Array:
             point, _ = _locate_probe(origin, is_dormant * self.start_sizes, index)
             return self._value_within_bounds(point) - level
 
-        def is_sudden(index: Array) -> Array:
-            """Return whether a ray is level before this probe, and then changes as suddenly as on the tail of e⁻ˣ."""
+        def wakes_up(index: Array) -> Array:
+            """Return whether this probe is lower, or a level ray changes there as suddenly as on the tail of e⁻ˣ."""
             _, doublings = _locate_probe(origin, is_dormant * self.start_sizes, index)
-            previous_change, change = jnp.abs(jax.lax.map(change_at, jnp.stack([index - 1, index])))
+            changes = jax.lax.map(change_at, jnp.stack([index - 1, index]))
+            previous_change, change = jnp.abs(changes)
             was_level = (doublings > 0) & (previous_change <= _MIN_ONSET_RATIO * rounding_error)
-            return was_level & (change > _MIN_ONSET_RATIO * (previous_change + rounding_error))
+            is_sudden = was_level & (change > _MIN_ONSET_RATIO * (previous_change + rounding_error))
+            return is_sudden | (changes[1] < -min_change)
 
         if not self.has_hinges:
-            return _holds_for_any(is_sudden, num_probes)
+            return _holds_for_any(wakes_up, num_probes) | ((level < self.state.value - min_change) & ~self.is_exact_fit)
 
         # A hinge is a reason if the value can rise behind it, as for a dead ReLU unit but not a dead k-means center.
-        min_change = self.tolerance * jnp.abs(level)
         can_rise = _holds_for_any(lambda index: change_at(index) > min_change, num_probes)
         return _holds_for_any(lambda index: change_at(index) < -min_change, ~can_rise * num_probes)
 
@@ -163,7 +168,7 @@ class _EndOfRun:
         """
         x, state = self.x, self.state
         growths = self.is_free * jnp.abs(x) / self.start_sizes
-        has_lost_effect = (self.curvatures * x**2 <= self.negligible) & ~self.had_no_effect
+        has_lost_effect = self.has_no_effect & ~self.had_no_effect
         is_near_infinity = has_lost_effect & (growths > MIN_GROWTH)
         has_grown = (~has_lost_effect & (growths > MIN_FLOAT32_GROWTH))[self.suspects]
 
@@ -173,13 +178,18 @@ class _EndOfRun:
 
         def is_no_symmetry(_: Array) -> Array:
             valley = Valley(self.oracle, state, self.box, self.suspects, has_grown)
-            return valley.has_sloping_floor() | valley.can_do_without(growths[self.suspects] > MIN_GROWTH)
+            return valley.has_sloping_floor(self.start) | valley.can_do_without(growths[self.suspects] > MIN_GROWTH)
 
         # Along a symmetry, such as that of collinear columns, the terms stay about as large as the data that they fit.
         has_huge_term = self.curvatures * x**2 > MIN_GROWTH**2 * (jnp.abs(state.first_value) + jnp.abs(state.value))
         do_huge_terms_cancel = self.is_singular & (jnp.sum((growths > MIN_GROWTH) & has_huge_term) > 1)
         keeps_falling = _holds_for_any(falls_beyond_infinity, 1 * is_near_infinity.any())
-        return do_huge_terms_cancel | keeps_falling | _holds_for_any(is_no_symmetry, 1 * has_grown.any())
+
+        # In the rounding errors of a large offset, no probe can show whether a term was switched off for a reason.
+        is_noisy = self.oracle.machine_epsilon * jnp.sqrt(self.terms * jnp.abs(state.value)) > self.negligible
+        is_faint = (growths > MIN_GROWTH) & (self.curvatures * x**2 < self.oracle.machine_epsilon * self.terms)
+        is_undecided = is_noisy & self.is_singular & (jnp.sum(has_lost_effect | is_faint) > 1)
+        return do_huge_terms_cancel | keeps_falling | is_undecided | _holds_for_any(is_no_symmetry, 1 * has_grown.any())
 
     def is_on_joint_asymptote(self) -> Array:
         """Return whether the value is level along a move and rises against it, as for one separated class.

@@ -19,6 +19,7 @@ _FLOOR_STEPS = 2  # of Newton's method; they remove the slopes that the run has 
 _NUM_SLOPE_SAMPLES = 6  # Their range is about 2.5 standard deviations.
 _MIN_SLOPE = 6  # in such ranges; along a symmetry, the errors that all samples share make up to 4
 _MIN_FLAT_SHARE = 0.01  # of a variable's squared axis; less is an error of the eigenvectors
+_ZERO_SHARE = 1e-6  # Hardly any entry of a factor has less, unlike the width of a peak that has become a parabola.
 
 
 class Valley:
@@ -34,37 +35,51 @@ class Valley:
         is_free = jnp.broadcast_to(box.is_free(self.x, state.gradient), self.x.shape)[suspects]
         curvatures = jnp.where(is_free, jnp.abs(hessian.diagonal()), 0)
         self.units = jnp.where(curvatures > 0, jax.lax.rsqrt(curvatures), 0)
-        self.eigenvalues, self.eigenvectors = jnp.linalg.eigh(
-            jnp.nan_to_num(self.units[:, None] * hessian * self.units)
-        )
+        scaled_hessian = jnp.nan_to_num(self.units[:, None] * hessian * self.units)
+        self.eigenvalues, self.eigenvectors = jnp.linalg.eigh(scaled_hessian)
 
         # A gradient across a bent valley adds a curvature along it, which the floor does not have.
         cross_slope = jnp.max(jnp.where(has_grown, self.units**2 * jnp.abs(state.gradient / self.x)[suspects], 0))
         is_flat = self.eigenvalues <= _MAX_FLAT_EIGENVALUE * oracle.machine_epsilon + _MAX_BEND * cross_slope
         self.projector = (is_flat * self.eigenvectors) @ self.eigenvectors.T
+        self.is_loose = self.projector.diagonal() > _MIN_FLAT_SHARE
 
-    def has_sloping_floor(self) -> Array:
-        """Return whether the gradient shows a slope along the floor, which may be far too small for the values."""
+    def _compute_slopes(self, point: Array) -> Array:
+        _, gradient = self.oracle.first_order(jnp.clip(point, self.box.lower, self.box.upper))
+        return jnp.where(self.units > 0, self.units * gradient[self.suspects], 0)
+
+    def has_sloping_floor(self, start: Array) -> Array:
+        """Return whether the gradient shows a slope along the floor, which may be far too small for the values.
+
+        It is also measured with the other variables back at the `start`, if they have changed their order of magnitude.
+        A symmetry stays level there, unlike the valley of an amplitude and an offset, which needs a rate near 0.
+        """
         eps = self.oracle.machine_epsilon
         resolved_eigenvalues = jnp.where(self.eigenvalues > _EIGENVALUE_ERROR * eps, self.eigenvalues, jnp.inf)
 
         def measure_slopes(point: Array, index: Array) -> tuple[Array, Array]:
             """Return the next point, and the slopes along the floor with rounding errors that vary by `index`."""
-            factors = 1 + eps * jax.random.normal(jax.random.key(index), point.shape, point.dtype)
-            _, gradient = self.oracle.first_order(jnp.clip(factors * point, self.box.lower, self.box.upper))
-            slopes = jnp.where(self.units > 0, self.units * gradient[self.suspects], 0)
+            errors = eps * jax.random.normal(jax.random.key(index), point.shape, point.dtype)
+            slopes = self._compute_slopes((1 + errors) * point)
             newton_step = -self.units * (self.eigenvectors @ (slopes @ self.eigenvectors / resolved_eigenvalues))
             return point.at[self.suspects].add((index < _FLOOR_STEPS) * newton_step), self.projector @ slopes
 
-        _, slopes = jax.lax.scan(measure_slopes, self.x, jnp.arange(_FLOOR_STEPS + _NUM_SLOPE_SAMPLES))
-        samples = slopes[_FLOOR_STEPS:]
-        return jnp.any(self.has_grown & (jnp.abs(samples.mean(0)) > _MIN_SLOPE * jnp.ptp(samples, axis=0)))
+        floor, slopes = jax.lax.scan(measure_slopes, self.x, jnp.arange(_FLOOR_STEPS + _NUM_SLOPE_SAMPLES))
+        noise = _MIN_SLOPE * jnp.ptp(slopes[_FLOOR_STEPS:], axis=0)
+        is_sloping = jnp.abs(slopes[_FLOOR_STEPS:].mean(0)) > noise
+
+        is_restored = (jnp.abs(jnp.log10(jnp.abs(floor / start))) > 1)[self.suspects] & ~self.is_loose
+        far_point = floor.at[self.suspects].set(jnp.where(is_restored, start[self.suspects], floor[self.suspects]))
+        far_slopes = jnp.where(self.projector.diagonal() > _ZERO_SHARE, self._compute_slopes(far_point), 0)
+        leakage = _MIN_FLAT_SHARE**0.5 * jnp.linalg.norm(far_slopes)  # A symmetry may move the restored ones a little.
+        is_sloping |= jnp.abs(self.projector @ (self.is_loose * far_slopes)) > 2 * noise + leakage
+        return jnp.any(self.has_grown & is_sloping)
 
     def can_do_without(self, is_huge: Array) -> Array:
         """Return whether several variables are huge, although those that have not grown can make up for any move.
 
         The tail of a far peak is such a term beside an offset. Large data leave the grown variables something to fit.
         """
-        is_loose = self.has_grown & (self.projector.diagonal() > _MIN_FLAT_SHARE)
+        is_loose = self.has_grown & self.is_loose
         block = jnp.where(is_loose & is_loose[:, None], self.projector, jnp.diag(~is_loose))
         return (jnp.sum(is_loose & is_huge) > 1) & (jnp.linalg.eigvalsh(block)[0] > _MIN_FLAT_SHARE)
