@@ -374,9 +374,15 @@ def test_a_peak_outside_the_data_is_no_success_under_vmap_unless_a_constraint_ke
 
     def solve(center, min_center):
         limits = NonlinearConstraint(lambda p: jnp.array([p[0] + p[2], p[1] - min_center]), [-100, 0], [100, 200])
-        return fl.minimize(loss, jnp.array([1, center, 0]), constraints=limits).success
+        solution = fl.minimize(loss, jnp.array([1, center, 0]), constraints=limits)
+        return solution.success, solution.value
 
-    assert jax.vmap(solve)(jnp.array([40.0, 4, 40]), jnp.array([-50.0, -50, 30])).tolist() == [False, True, True]
+    successes, values = jax.vmap(solve)(jnp.array([40.0, 4.8, 40, 3, 4]), jnp.array([-50.0, -50, 30, -50, -50]))
+    assert successes[:3].tolist() == [False, True, True]
+    assert values[1] < 0.1
+
+    # From these starts, the first steps may throw the peak out of the data.
+    assert np.all(~successes[3:] | (values[3:] < 0.1))
 
 
 def test_one_separated_class_is_no_success_under_vmap_but_an_edge_is(x64):

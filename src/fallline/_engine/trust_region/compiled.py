@@ -211,7 +211,6 @@ class TrustRegion(Solver):
         min_decrease = _ESCAPE_ROUNDINGS * oracle.machine_epsilon * jnp.abs(current.value)
         max_length = jnp.maximum(jnp.linalg.norm(x), 1)
         if model is None:
-            # Lanczos' method finds the largest eigenvalue of −H in the variables without an active bound.
             multiply_by_hessian = oracle.products(x)
             random_vector = jax.random.normal(jax.random.key(0), x.shape, x.dtype)
             random_unit_vector = random_vector / jnp.linalg.norm(random_vector)

@@ -13,7 +13,7 @@ from ....core.arrays import trees
 from ....core.objectives.problem import Problem
 from ....core.tracing.pieces import Pieces
 from ....core.tracing.smoothness import find_nonsmooth_operations
-from ...flat_directions import COPY_FRACTION, MIN_FLOAT32_GROWTH, MIN_GROWTH
+from ...flat_directions import COPY_FRACTION, MIN_FLOAT32_GROWTH, MIN_GROWTH, MIN_TERM_GAIN
 from ...problem.functions import MAX_DENSE_VARIABLES
 from ...trust_region.compiled import TracedOracle, TrustRegionState
 from ...trust_region.flat_subspace import model_flat_subspace
@@ -84,33 +84,34 @@ class _EndOfRun:
         return self.oracle.problem.value(self.oracle.unflatten(point)).astype(point.dtype)
 
     def has_dormant_variables(self) -> Array:
-        """Return whether flat variables did better at the start, or never had an effect but have one farther away."""
-        x = self.x
-        is_flat = self.curvatures * self.start_sizes**2 <= self.negligible
-        is_dormant = is_flat & self.had_no_effect & ~self.is_exact_fit
-        num_probes = is_dormant.any() * 2 * (_NUM_DOUBLINGS + min(x.size, MAX_DENSE_VARIABLES) - 1)
+        """Return whether flat variables do better elsewhere, or never had an effect but have one farther away."""
+        x, value = self.x, self.state.value
+        is_flat = (self.curvatures * self.start_sizes**2 <= self.negligible) & ~self.is_exact_fit
+        is_dormant = is_flat & self.had_no_effect
 
         # Behind a weight that has gone to 0 nothing could have an effect, so the flat variables return to the start.
-        origin = x if self.has_hinges else jnp.where(is_flat & self.has_no_effect, self.start, x)
+        is_restored = is_flat & self.has_no_effect & (not self.has_hinges)
+        origin = jnp.where(is_restored, self.start, x)
+        move = jnp.where(is_dormant.any(), is_dormant, is_restored) * self.start_sizes
+        num_probes = move.any() * 2 * (_NUM_DOUBLINGS + min(x.size, MAX_DENSE_VARIABLES) - 1)
         level = self._value_within_bounds(origin)
         rounding_error = jnp.finfo(x.dtype).eps * jnp.abs(level)
         min_change = self.tolerance * jnp.abs(level)
+        target = value - jnp.where(is_dormant.any(), min_change, MIN_TERM_GAIN * jnp.abs(value))
 
         def change_at(index: Array) -> Array:
-            point, _ = _locate_probe(origin, is_dormant * self.start_sizes, index)
-            return self._value_within_bounds(point) - level
+            return self._value_within_bounds(_locate_probe(origin, move, index)[0]) - level
 
         def wakes_up(index: Array) -> Array:
             """Return whether this probe is lower, or a level ray changes there as suddenly as on the tail of e⁻ˣ."""
-            _, doublings = _locate_probe(origin, is_dormant * self.start_sizes, index)
-            changes = jax.lax.map(change_at, jnp.stack([index - 1, index]))
-            previous_change, change = jnp.abs(changes)
-            was_level = (doublings > 0) & (previous_change <= _MIN_ONSET_RATIO * rounding_error)
-            is_sudden = was_level & (change > _MIN_ONSET_RATIO * (previous_change + rounding_error))
-            return is_sudden | (changes[1] < -min_change)
+            _, doublings = _locate_probe(origin, move, index)
+            previous, change = jax.lax.map(change_at, jnp.stack([index - 1, index]))
+            was_level = is_dormant.any() & (doublings > 0) & (abs(previous) <= _MIN_ONSET_RATIO * rounding_error)
+            is_sudden = was_level & (abs(change) > _MIN_ONSET_RATIO * (abs(previous) + rounding_error))
+            return is_sudden | (level + change < target)
 
         if not self.has_hinges:
-            return _holds_for_any(wakes_up, num_probes) | ((level < self.state.value - min_change) & ~self.is_exact_fit)
+            return _holds_for_any(wakes_up, num_probes) | (is_restored.any() & (level < value - min_change))
 
         # A hinge is a reason if the value can rise behind it, as for a dead ReLU unit but not a dead k-means center.
         can_rise = _holds_for_any(lambda index: change_at(index) > min_change, num_probes)
@@ -188,7 +189,7 @@ class _EndOfRun:
         # In the rounding errors of a large offset, no probe can show whether a term was switched off for a reason.
         is_noisy = self.oracle.machine_epsilon * jnp.sqrt(self.terms * jnp.abs(state.value)) > self.negligible
         is_faint = (growths > MIN_GROWTH) & (self.curvatures * x**2 < self.oracle.machine_epsilon * self.terms)
-        is_undecided = is_noisy & self.is_singular & (jnp.sum(has_lost_effect | is_faint) > 1)
+        is_undecided = is_noisy & self.is_singular & (jnp.sum(is_faint) > 1)
         return do_huge_terms_cancel | keeps_falling | is_undecided | _holds_for_any(is_no_symmetry, 1 * has_grown.any())
 
     def is_on_joint_asymptote(self) -> Array:
