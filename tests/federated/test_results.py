@@ -178,9 +178,31 @@ def test_the_targets_of_one_table_must_depend_on_its_inputs(held_out):
     assert run(NOISE[:, 0] + 3 * X[:, 0]).success
 
 
+@pytest.mark.parametrize("kind", ["whole features", "frozen base", "small clients", "one class each"])
+def test_a_module_on_one_table_succeeds_only_with_a_signal(kind, torch):
+    rng = np.random.default_rng(0)
+    inputs = rng.integers(0, 10, (600, 1)) + rng.integers(0, 2, (600, 5)) - 5
+    base = torch.linspace(-1, 2, 5) * (kind == "frozen base")
+
+    def loss(model, table):
+        logits = model(table[:, :-1])[:, 0] + table[:, :-1] @ base
+        return torch.nn.functional.binary_cross_entropy_with_logits(logits, table[:, -1])
+
+    def succeeds(labels):
+        table = np.float32(np.c_[inputs, labels])
+        clients = np.split(table, 120 if kind == "small clients" else 2)
+        if kind == "one class each":
+            clients = [table[labels == 0], table[labels == 1]]
+        return train(loss, torch.nn.Linear(5, 1), clients, fed_avg(0.05, local_steps=2), rounds=15).success
+
+    assert succeeds(inputs[:, 0] > 0)
+    assert not succeeds(rng.integers(0, 2, 600))
+
+
 def test_a_mean_needs_no_gain():
     assert train(lambda mean, rows: (mean - rows) ** 2, 0.0, [NOISE[:, 0]]).success
     assert train(lambda mean, rows: ((mean - rows) ** 2).sum(1), np.zeros(6), [X]).success
+    assert train(lambda mean, rows: ((mean - rows) ** 2).sum(1), np.zeros(6), [np.uint8(100 + 9 * X)]).success
 
 
 @pytest.mark.parametrize("is_dead", [False, True])
@@ -192,16 +214,18 @@ def test_an_autoencoder_succeeds_unless_it_ignores_its_inputs(is_dead, torch):
     assert fit.mean_loss < fit.losses_before[0] and fit.success != is_dead
 
 
-def test_tokens_without_labels_must_depend_on_their_order(torch):
+@pytest.mark.parametrize("has_mask", [True, False])
+def test_tokens_without_labels_must_depend_on_their_order(has_mask, torch):
     rng = np.random.default_rng(0)
     mask = (np.arange(6) < rng.integers(3, 7, (200, 1))).astype(int)
 
     def loss(table, batch):
-        tokens, mask = batch
-        return torch.nn.functional.cross_entropy(table(tokens[:, :-1]).mT, tokens.masked_fill(mask == 0, -100)[:, 1:])
+        tokens = batch[0]
+        return torch.nn.functional.cross_entropy(table(tokens[:, :-1]).mT, tokens[:, 1:], ignore_index=0)
 
     def run(tokens):
-        return train(loss, torch.nn.Embedding(8, 8), [(tokens * mask, mask)], fed_avg(3.0), rounds=10)
+        client = (tokens * mask, mask) if has_mask else (tokens * mask,)
+        return train(loss, torch.nn.Embedding(8, 8), [client], fed_avg(3.0), rounds=10)
 
     assert "shuffled" in run(rng.integers(1, 5, mask.shape)).shortfalls[0]
     assert run(1 + (rng.integers(4, size=(200, 1)) + np.arange(6)) % 4).success

@@ -111,14 +111,14 @@ class NodeBaseline:
 
     def _test_by_shuffling(self, model: PyTree, statistics: PyTree) -> dict[str, object]:
         """Report the permutation test, or that the model needs none."""
-        zeros = jax.tree.map(lambda weight: 0 * weight, model)
         test = UNMEASURED
         with contextlib.suppress(Exception):  # The loss may refuse changed rows in any way.
             test = run_shuffle_test(
-                self._batches[0],
-                [weight.shape for weight in jax.tree.leaves(model)],
-                lambda transform: self._mean_loss(model, statistics, map(transform, self._batches)),
-                lambda row: self._site.compute_batch_loss(zeros, row, self._agreement.user_model.statistics),
+                self._batches,
+                None,
+                model,
+                functools.partial(self._mean_loss, model, statistics),
+                lambda x, row: self._site.compute_batch_loss(x, row, self._agreement.user_model.statistics),
             )
         if test is None:
             return {"needs_no_gain": True}

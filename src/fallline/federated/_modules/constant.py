@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
@@ -14,7 +15,6 @@ from .._training.constant_fit import (
     MAX_FITTED_ROWS,
     ROUNDING,
     TRIED_INPUTS,
-    BatchTransform,
     choose_fitted_arrays,
     count_affordable_evaluations,
     fit_constant,
@@ -24,6 +24,8 @@ from .._training.constant_fit import (
 )
 from .loss import ModuleLoss, Weights, count_rows, is_unlabeled
 from .simulation import Simulation
+
+BatchTransform = Callable[[PyTree], PyTree]
 
 MAX_FITTED_BATCHES = 32  # A small batch costs nearly as much as a usual one.
 

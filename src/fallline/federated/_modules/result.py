@@ -26,13 +26,13 @@ from .._training.assessment import (
     explain_loss_failure,
     has_class_targets,
 )
-from .._training.constant_fit import SPREAD_ROWS, BatchTransform
+from .._training.constant_fit import SPREAD_ROWS
 from .._training.result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from .._training.shuffling import ShuffleTest, run_shuffle_test
 from ..clients import take_rows
 from ..trained import Trained, mean_ignoring_nan
 from .client import ModuleClient
-from .constant import MAX_FITTED_BATCHES, Constant, list_columns, list_constants
+from .constant import MAX_FITTED_BATCHES, BatchTransform, Constant, list_columns, list_constants
 from .data import ArrayData, as_pytree
 from .loss import Weights
 from .rounds import RoundLoop
@@ -229,7 +229,7 @@ def _check_training_loss(
     if constant is None:
         if failures := explain_loss_failure(final_loss, initial_loss, None):
             return failures
-        test = _test_by_shuffling(simulation, models, batch)
+        test = _test_by_shuffling(simulation, models, is_personal=copies > 1)
         return test.explain_failure(shapes, copies, rows, is_held_out=bool(simulation.test_data)) if test else ()
 
     constant_loss = _estimate_constant_loss(simulation, models, constant)
@@ -244,25 +244,30 @@ def _check_training_loss(
     return explain_chance_gain(training, held_out, shapes, copies, spread, has_classes=has_classes)
 
 
-def _test_by_shuffling(simulation: Simulation, models: Sequence[Model], batch: PyTree) -> ShuffleTest | None:
+def _test_by_shuffling(simulation: Simulation, models: Sequence[Model], *, is_personal: bool) -> ShuffleTest | None:
     """Run the permutation test on a sample of the held-out rows, or else of the training rows."""
     loss = simulation.loss
     sources = simulation.test_data or simulation.training_data
     clients = simulation.list_read_clients()
-    batch_count = math.ceil(MAX_FITTED_BATCHES / len(clients))
-    zeros = {name: 0 * weight for name, weight in loss.x.items()}
+    samples = {client: sources[client].sample(math.ceil(MAX_FITTED_BATCHES / len(clients))) for client in clients}
+    owners = [client for client, sample in samples.items() for _ in sample]
+    batches = [loss.to_device(batch) for sample in samples.values() for batch in sample]
 
-    def compute_loss(transform: BatchTransform) -> float:
-        losses = []
-        for client in clients:
-            weights, statistics = models[client]
-            batches = map(transform, map(loss.to_device, sources[client].sample(batch_count)))
-            losses.append(loss.mean_value(weights, batches, "testing", statistics))
-        return mean_ignoring_nan(np.array(losses))
+    def compute_batch_loss(model: Model, batch: PyTree) -> float:
+        weights, statistics = model
+        return loss.mean_value(weights, [batch], "testing", statistics)
 
-    shapes = [weight.shape for weight in zeros.values()]
+    def compute_loss(batches: list[PyTree]) -> float:
+        return mean_ignoring_nan(np.array(list(map(compute_batch_loss, [models[i] for i in owners], batches))))
+
     with loss.borrow_module():
-        return run_shuffle_test(batch, shapes, compute_loss, lambda row: loss.mean_value(zeros, [row], "testing"))
+        return run_shuffle_test(
+            batches,
+            owners if is_personal else None,
+            loss.x,
+            compute_loss,
+            lambda x, row: compute_batch_loss((x, None), row),
+        )
 
 
 def _measure_spread(simulation: Simulation, clients: Sequence[int], constant: Constant) -> float:

@@ -258,7 +258,7 @@ class Simulation:
         for i, source in enumerate(test_sources):
             if is_loader(source) and count_items(source) == 0:
                 expected = "arrays, or a loader with a length"
-                raise InputError(f"held_out[{i}]", got="a loader without a length", expected=expected)
+                raise InputError(f"held_out[{i}]", got="a loader without a length, or an empty one", expected=expected)
 
     def _find_finite_clients(self) -> np.ndarray:
         """Return for each client whether all its arrays are finite. Loaders are not read for this."""

@@ -31,7 +31,7 @@ from .jax_constant import ConstantModel
 
 __all__ = ["find_failure_reasons"]
 
-_NO_HELD_OUT_ROWS = (
+NO_HELD_OUT_ROWS = (
     "the gain on new rows was not measured, and the model may have memorized its own, which are too few or cannot be "
     "counted: pass held_out, or on Flower let load return a pair of loaders, for training and for testing"
 )
@@ -231,7 +231,7 @@ def explain_chance_gain(
         # A few rows need only the gain that would convince on more, if the training rows agree.
         has_gain = is_shown(training) and is_shown(held_out._replace(rows=max(held_out.rows, MIN_HELD_OUT_ROWS)))
     else:
-        return (_NO_HELD_OUT_ROWS,)
+        return (NO_HELD_OUT_ROWS,)
     if has_gain or is_shown(held_out):
         return ()
     return (

@@ -37,7 +37,6 @@ _MIN_RELATIVE_DECREASE = 1e-4  # in an iteration; a baseline is printed with fou
 _NEUTRAL_BIAS = 0.1  # With weights of 0, it turns each ReLU on, and saturates no sigmoid.
 _MIN_RELATIVE_GAIN = 1e-3  # of a further start; a smaller one is the error of a fit that has found the same constant
 
-BatchTransform = Callable[[PyTree], PyTree]
 _Objective = Callable[[list[np.ndarray]], tuple[float, list[np.ndarray]]]  # the value and the gradient
 
 

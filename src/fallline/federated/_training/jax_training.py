@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import operator
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import NamedTuple, cast
 
 import jax
@@ -44,7 +44,7 @@ from .constant_fit import MAX_FITTED_ROWS
 from .jax_constant import ConstantModel, find_constant_models
 from .restarts import read_step_size, refuse_other_privacy_plan, start_in_jax
 from .result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
-from .shuffling import UNMEASURED, run_shuffle_test
+from .shuffling import run_shuffle_test
 from .user_model import UserModel
 from .variables import Variables
 
@@ -447,26 +447,20 @@ def _select_tested_clients(data: ClientData, models: _Models) -> tuple[np.ndarra
 def _test_by_shuffling(user_model: UserModel, data: ClientData, models: _Models) -> tuple[str, ...]:
     """Run the permutation test on a sample of the rows that test the models. Return a sentence if it fails."""
     clients, models = _select_tested_clients(data, models)
-    if len(clients) == 0:
-        return UNMEASURED.explain_failure([], 1, 0, is_held_out=False)
     tables = [(data.testing if data.has_test_rows else data.training)[client] for client in clients]
     stride = max(sum(map(count_examples, tables)) // max(MAX_FITTED_ROWS, _MIN_SHUFFLED_ROWS * len(clients)), 1)
-    samples = [take_rows(table, slice(None, None, stride)) for table in tables]
-    pooled = jax.tree.map(lambda *parts: np.concatenate(parts), *samples)
-    if models.personal is None and models.personal_statistics is None:  # Each client may have its own classes.
-        samples = [pooled]
-    zeros = _Models(jax.tree.map(np.zeros_like, models.common), user_model.statistics, None, None)
 
-    def compute_loss(models: _Models, batches: Iterable[PyTree]) -> float:
-        return float(np.mean(_compute_final_losses(_pose_test_problem(user_model, list(batches), None), models)))
+    def compute_loss(models: _Models, batches: list[PyTree]) -> float:
+        return float(np.mean(_compute_final_losses(_pose_test_problem(user_model, batches, None), models)))
 
-    shapes = [array.shape for array in jax.tree.leaves(models.common)]
     test = run_shuffle_test(
-        pooled,
-        shapes,
-        lambda transform: compute_loss(models, map(transform, samples)),
-        lambda row: compute_loss(zeros, [row]),
+        [take_rows(table, slice(None, None, stride)) for table in tables],
+        None if models.personal is None else list(clients),
+        models.common,
+        functools.partial(compute_loss, models),
+        lambda x, row: compute_loss(_Models(x, user_model.statistics, None, None), [row]),
     )
+    shapes = [array.shape for array in jax.tree.leaves(models.common)]
     sizes = data.loaders.sizes if data.loaders else list(map(count_examples, data.training))
     copies = 1 if models.personal is None else len(clients)
     rows = sum(sizes) if all(sizes) else 0

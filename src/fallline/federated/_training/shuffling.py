@@ -3,16 +3,18 @@
 Such data are one table, the inputs of an autoencoder, or tokens that the loss shifts into labels. Each column of the
 targets is shuffled over the rows. A model that has learned no relation between the columns then has the same loss.
 
-The targets are the columns that the loss still depends on when all weights are 0. If these are all columns, a model of
-one layer needs no gain: a mean, or the centers of clusters, are right for independent columns too.
+The targets are the columns that the loss still depends on when the model's matrices are 0. If that loss is a sum over
+all columns, a model of one layer needs no gain: a mean, or centers of clusters, are right for independent columns too.
 """
 
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+import jax
 import numpy as np
 from jaxtyping import PyTree
 from scipy.special import stdtrit
@@ -20,11 +22,12 @@ from scipy.special import stdtrit
 from ...core.arrays import _arrays as arrays
 from ...core.errors import InputError
 from ...core.models.tensors import arrays_by_path, map_arrays
-from .assessment import GAIN_CONFIDENCE, Gain, explain_chance_gain, has_one_layer
-from .constant_fit import MAX_FITTED_ROWS, BatchTransform, has_rows, is_discrete, is_padding_mask
+from .assessment import GAIN_CONFIDENCE, NO_HELD_OUT_ROWS, Gain, explain_chance_gain, has_class_targets, has_one_layer
+from .constant_fit import MAX_FITTED_ROWS, has_rows, is_discrete, is_padding_mask, unflatten_arrays
 
 _SHUFFLES = 8  # With so many, the t-test needs a gain of three standard deviations, against 2.3 with any number.
 _MAX_PROBES = 64  # The columns of wider rows, such as images, are probed in blocks.
+_MAX_INTERACTION = 1e-3  # relative; the rounding errors of that many probes in float32 are a tenth of this
 _ADVICE = "pass the targets as a dense array of their own, as in (X, y), and a loss that accepts equal inputs"
 
 
@@ -42,98 +45,140 @@ class ShuffleTest(NamedTuple):
         if not np.isfinite(self).all():
             return (f"the gain on a constant prediction was not measured: {_ADVICE}",)
         margin = stdtrit(_SHUFFLES - 1, GAIN_CONFIDENCE) * self.deviation * np.sqrt(1 + 1 / _SHUFFLES)
-        if self.shuffled_loss - self.loss <= margin:
-            return (
-                f"the loss {self.loss:.4g} is not below that on shuffled rows, {self.shuffled_loss:.4g}, by more than "
-                f"chance explains: the columns may be unrelated; for a sharper test, {_ADVICE}",
-            )
 
         # For least squares, the loss of the best constant lies halfway between the two.
         gain = Gain(self.loss, (self.loss + self.shuffled_loss) / 2, MAX_FITTED_ROWS if is_held_out else rows)
         training, held_out = (None, gain) if is_held_out else (gain, None)
-        return explain_chance_gain(training, held_out, shapes, copies, np.nan, has_classes=False)
+        failures = explain_chance_gain(training, held_out, shapes, copies, np.nan, has_classes=False)
+        if self.shuffled_loss - self.loss > margin and failures in ((), (NO_HELD_OUT_ROWS,)):
+            return failures
+        return (
+            f"the loss {self.loss:.4g} is not below that on shuffled rows, {self.shuffled_loss:.4g}, by more than "
+            f"chance explains: the columns may be unrelated; for a sharper test, {_ADVICE}",
+        )
 
 
 UNMEASURED = ShuffleTest(np.nan, np.nan, np.nan)
 
 
 def run_shuffle_test(
-    batch: PyTree,
-    shapes: Sequence[Sequence[int]],
-    compute_loss: Callable[[BatchTransform], float],
-    compute_loss_at_zero: Callable[[PyTree], float],
+    batches: list[PyTree],
+    owners: Sequence[int] | None,
+    weights: PyTree,
+    compute_loss: Callable[[list[PyTree]], float],
+    compute_probe_loss: Callable[[PyTree, PyTree], float],
 ) -> ShuffleTest | None:
-    """Test a trained model whose arrays have these `shapes`. Return None if it needs no gain.
+    """Test a trained model on these batches. Return None if it needs no gain.
 
     **Arguments:**
-    - `batch`: a sample of the data.
-    - `compute_loss`: the model's mean loss on the rows of the test, after a transform of each batch.
-    - `compute_loss_at_zero`: the mean loss of a batch when all weights are 0.
+    - `owners`: the client of each batch if the models are personal. Then entries stay with their client.
+    - `weights`: any arrays of the model's shapes.
+    - `compute_loss`: the trained model's mean loss on batches that replace the given ones.
+    - `compute_probe_loss`: the loss of other weights on one batch.
     """
-    dense = {path: _to_numpy(array) for path, array in arrays_by_path(batch).items() if has_rows(array)}
+    first = arrays_by_path(batches[0]) if batches else {}
+    dense = {path: _to_numpy(array) for path, array in first.items() if has_rows(array)}
     if not dense:
         return UNMEASURED
     masks = [path for path, array in dense.items() if is_padding_mask(array, list(dense.values()))]
     path = max((path for path in dense if path not in masks), key=lambda path: dense[path].size)
-    table = dense[path]
-    mask_path = next((mask for mask in masks if dense[mask].shape == table.shape), None)
+    mask_path = next((mask for mask in masks if dense[mask].shape == dense[path].shape), None)
+    tables = [_to_numpy(arrays_by_path(batch)[path]) for batch in batches]
 
-    is_target = np.ones(table[0].size, bool)
-    has_sparse_inputs = any(array.ndim > 0 and not has_rows(array) for array in arrays_by_path(batch).values())
-    are_tokens = is_discrete(table) and is_target.size > 1
-    if not has_sparse_inputs and not are_tokens:
-        is_target = _probe_targets(batch, path, compute_loss_at_zero)
-        if is_target.all() and has_one_layer(shapes):
-            return None
-    if not is_target.any():  # With weights of 0, a classifier has the same loss for all classes.
-        is_whole = np.all(table == np.round(table), axis=0).ravel()
-        is_target = is_whole if is_whole.any() else ~is_whole
+    has_sparse_inputs = any(array.ndim > 0 and not has_rows(array) for array in first.values())
+    is_target = np.array([True]) if has_sparse_inputs else _find_targets(batches[0], path, weights, compute_probe_loss)
+    if is_target is None:
+        return None
 
-    shuffle = functools.partial(_shuffle, np.random.default_rng(0), path, mask_path, is_target)
+    # Entries are exchanged within groups, which have one column and one owner, and keep padding apart.
+    has_content = (
+        [_to_numpy(arrays_by_path(batch)[mask_path]) for batch in batches] if mask_path else _find_content(tables)
+    )
+    columns = np.concatenate([np.arange(table.size) % table[0].size for table in tables])
+    clients = np.repeat(owners or np.zeros(len(tables)), [table.size for table in tables])
+    group_keys = _join(has_content), clients, columns
+    destinations = np.lexsort(group_keys)
+    entries = _join(tables)
+    random = np.random.default_rng(0)
+
+    def shuffle() -> list[PyTree]:
+        order = random.random(entries.size) * is_target[columns % is_target.size]  # Sequences may differ in length.
+        shuffled = np.empty_like(entries)
+        shuffled[destinations] = entries[np.lexsort((order, *group_keys))]
+        parts = unflatten_arrays(shuffled, tables)
+        return [_replace_array(batch, path, part) for batch, part in zip(batches, parts, strict=True)]
+
     try:
-        shuffled_losses = [compute_loss(shuffle) for _ in range(_SHUFFLES)]
+        shuffled_losses = [compute_loss(shuffle()) for _ in range(_SHUFFLES)]
     except InputError:  # The loss refuses shuffled rows.
         return UNMEASURED
     with np.errstate(invalid="ignore"):
         deviation = float(np.std(shuffled_losses, ddof=1))
-    return ShuffleTest(compute_loss(lambda batch: batch), float(np.mean(shuffled_losses)), deviation)
+    return ShuffleTest(compute_loss(batches), float(np.mean(shuffled_losses)), deviation)
 
 
-def _probe_targets(batch: PyTree, path: str, compute_loss: Callable[[PyTree], float]) -> np.ndarray:
-    """Return for each column of the array at `path` whether the loss depends on it, or is not finite.
+def _find_targets(
+    batch: PyTree, path: str, weights: PyTree, compute_loss: Callable[[PyTree, PyTree], float]
+) -> np.ndarray | None:
+    """Return which columns of the array at `path` are targets, or None for a model that needs no gain.
 
     The probes are rows of ones and zeros, which are valid classes, and hide no column in the rounding of a larger one.
     """
+    table = _to_numpy(arrays_by_path(batch)[path])
     first_row = map_arrays(lambda _, array: array[:1] if has_rows(array) else array, batch)
-    ones = np.ones(arrays_by_path(first_row)[path].shape)
+    columns = np.arange(table[0].size)
+    blocks = np.array_split(columns, min(columns.size, _MAX_PROBES))
 
-    def probe(row: np.ndarray) -> float:
+    def probe(model: PyTree, zero_columns: np.ndarray) -> float:
+        row = np.isin(columns, zero_columns, invert=True).reshape(table[:1].shape)
         try:
-            return compute_loss(_replace_array(first_row, path, row))
+            return compute_loss(model, _replace_array(first_row, path, row))
         except InputError:
             return np.nan
 
-    loss = probe(ones)
-    is_target = np.zeros(ones.size, bool)
-    for block in np.array_split(np.arange(ones.size), min(ones.size, _MAX_PROBES)):
-        row = ones.copy()
-        row.flat[block] = 0
-        is_target[block] = probe(row) - loss != 0
-    return is_target
+    # Without biases, a classifier has the same loss for all classes.
+    for bias in (0, 1):
+        model = jax.tree.map(functools.partial(_make_probe_weights, bias), weights)
+        level = probe(model, columns[:0])
+        changes = np.array([probe(model, block) - level for block in blocks])
+        if changes.any():
+            break
+    is_target = np.repeat(changes != 0, list(map(len, blocks)))
+    if is_target.any() and not is_target.all():
+        return is_target
+
+    with np.errstate(invalid="ignore"):
+        has_interactions = abs(probe(model, columns) - level - changes.sum()) > _MAX_INTERACTION * abs(changes).sum()
+    is_linear = has_one_layer([array.shape for array in jax.tree.leaves(weights)])
+    if is_target.all() and not has_interactions:
+        return None if is_linear else is_target
+    are_tokens = is_discrete(table) and not (is_linear and has_interactions)
+    if are_tokens or table.ndim != 2:
+        return np.ones_like(is_target)
+
+    # Biases that are no array of their own, or a frozen part, hide the target. By custom it is a table's last column.
+    are_classes_first = has_class_targets((table, table[:, 0])) and not has_class_targets((table, table[:, -1]))
+    return columns == (0 if are_classes_first else columns[-1])
 
 
-def _shuffle(
-    random: np.random.Generator, path: str, mask_path: str | None, is_target: np.ndarray, batch: PyTree
-) -> PyTree:
-    """Shuffle each target column of the array at `path` over the rows. Padding stays in its place."""
-    arrays_of_batch = arrays_by_path(batch)
-    table = _to_numpy(arrays_of_batch[path])
-    groups = np.zeros(table.shape) if mask_path is None else _to_numpy(arrays_of_batch[mask_path])
-    offsets = random.random(table.shape) * np.resize(is_target, table.shape[1:])  # Sequences may differ in length.
-    sources, destinations = (np.argsort(keys, axis=0, kind="stable") for keys in (groups + offsets, groups))
-    shuffled = np.empty_like(table)
-    np.put_along_axis(shuffled, destinations, np.take_along_axis(table, sources, axis=0), axis=0)
-    return _replace_array(batch, path, shuffled)
+def _make_probe_weights(bias: float, array: PyTree) -> PyTree:
+    """Return zeros for a matrix, and for a vector unequal entries up to `bias`."""
+    entries = np.linspace(bias, 0, math.prod(array.shape), endpoint=False) if array.ndim < 2 else np.zeros(array.shape)
+    return arrays.convert_like(entries.reshape(array.shape), array)
+
+
+def _find_content(tables: list[np.ndarray]) -> list[np.ndarray]:
+    """Return for each entry whether it is no padding, which would be the commonest token at the ends of rows."""
+    if is_discrete(tables[0]) and tables[0].ndim == 2:
+        tokens, counts = np.unique(_join([table[:, -1] for table in tables]), return_counts=True)
+        masks = [table != tokens[counts.argmax()] for table in tables]
+        if all(is_padding_mask(mask, [table]) for mask, table in zip(masks, tables, strict=True)):
+            return masks
+    return [np.ones(table.shape, bool) for table in tables]
+
+
+def _join(parts: list[np.ndarray]) -> np.ndarray:
+    return np.concatenate([part.ravel() for part in parts])
 
 
 def _replace_array(batch: PyTree, path: str, values: np.ndarray) -> PyTree:
