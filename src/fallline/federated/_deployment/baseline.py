@@ -47,6 +47,7 @@ from .site import MIN_REPORTED_ROWS, Site
 _DIFFERENCE_DIRECTIONS = 64  # A constant has only as many degrees of freedom as the model has outputs.
 _DIFFERENCE_STEP = 1e-2  # about the cube root of the precision of float32
 _STANDARD_ERRORS = 2  # by which the mean losses of two samples may differ
+_SHUFFLE_FIELDS = "unshuffled_loss", "shuffled_loss", "shuffled_deviation", "rows"
 _TOO_FEW_ROWS = (
     f"the gain on a constant prediction was not measured, since no node has {MIN_REPORTED_ROWS} rows for it: give the "
     "nodes more rows, or test the model on rows of your own"
@@ -122,7 +123,7 @@ class NodeBaseline:
             )
         if test is None:
             return {"needs_no_gain": True}
-        return {"shuffled_loss": test.shuffled_loss, "shuffled_deviation": test.deviation, "rows": sum(self._sizes)}
+        return dict(zip(_SHUFFLE_FIELDS, (*test, sum(self._sizes)), strict=True))
 
     def _compare_with_constant(self, model: PyTree, statistics: PyTree) -> dict[str, float]:
         """Describe the node's own best constant. The report is empty if there is none."""
@@ -316,8 +317,7 @@ def _explain_shuffle_tests(messenger: Messenger, headers: Mapping[int, Mapping[s
     if all(header.get("needs_no_gain") for header in tested):
         return ()
 
-    names = "sample_loss", "shuffled_loss", "shuffled_deviation", "rows"
-    numbers = np.array([[as_number(header.get(name)) for name in names] for header in tested], float)
+    numbers = np.array([[as_number(header.get(name)) for name in _SHUFFLE_FIELDS] for header in tested], float)
     losses, shuffled_losses, deviations, rows = numbers[np.isfinite(numbers).all(1) & (numbers[:, -1] >= 1)].T
     test = UNMEASURED
     if rows.size:

@@ -44,12 +44,11 @@ from .constant_fit import MAX_FITTED_ROWS
 from .jax_constant import ConstantModel, find_constant_models
 from .restarts import read_step_size, refuse_other_privacy_plan, start_in_jax
 from .result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
-from .shuffling import run_shuffle_test
+from .shuffling import MIN_SHUFFLED_ROWS, run_shuffle_test
 from .user_model import UserModel
 from .variables import Variables
 
 _SCALING_ADVICE = "standardize the columns, or leave the step size and other lengths to a method that measures them"
-_MIN_SHUFFLED_ROWS = 16  # of an average client, so that a shuffle leaves few entries in their rows
 
 
 class _Plan(NamedTuple):
@@ -448,7 +447,7 @@ def _test_by_shuffling(user_model: UserModel, data: ClientData, models: _Models)
     """Run the permutation test on a sample of the rows that test the models. Return a sentence if it fails."""
     clients, models = _select_tested_clients(data, models)
     tables = [(data.testing if data.has_test_rows else data.training)[client] for client in clients]
-    stride = max(sum(map(count_examples, tables)) // max(MAX_FITTED_ROWS, _MIN_SHUFFLED_ROWS * len(clients)), 1)
+    stride = max(sum(map(count_examples, tables)) // max(MAX_FITTED_ROWS, MIN_SHUFFLED_ROWS * len(clients)), 1)
 
     def compute_loss(models: _Models, batches: list[PyTree]) -> float:
         return float(np.mean(_compute_final_losses(_pose_test_problem(user_model, batches, None), models)))

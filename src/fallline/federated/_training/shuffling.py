@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import jax
@@ -26,6 +26,8 @@ from .assessment import GAIN_CONFIDENCE, NO_HELD_OUT_ROWS, Gain, explain_chance_
 from .constant_fit import MAX_FITTED_ROWS, has_rows, is_discrete, is_padding_mask, unflatten_arrays
 
 _SHUFFLES = 8  # With so many, the t-test needs a gain of three standard deviations, against 2.3 with any number.
+MIN_SHUFFLED_ROWS = 16  # A shuffle of so many leaves few entries in their rows.
+_MAX_ENTRIES = 2**20  # All shuffles of so many take about a second.
 _MAX_PROBES = 64  # The columns of wider rows, such as images, are probed in blocks.
 _MAX_INTERACTION = 1e-3  # relative; the rounding errors of that many probes in float32 are a tenth of this
 _ADVICE = "pass the targets as a dense array of their own, as in (X, y), and a loss that accepts equal inputs"
@@ -83,38 +85,57 @@ def run_shuffle_test(
     masks = [path for path, array in dense.items() if is_padding_mask(array, list(dense.values()))]
     path = max((path for path in dense if path not in masks), key=lambda path: dense[path].size)
     mask_path = next((mask for mask in masks if dense[mask].shape == dense[path].shape), None)
-    tables = [_to_numpy(arrays_by_path(batch)[path]) for batch in batches]
 
     has_sparse_inputs = any(array.ndim > 0 and not has_rows(array) for array in first.values())
     is_target = np.array([True]) if has_sparse_inputs else _find_targets(batches[0], path, weights, compute_probe_loss)
     if is_target is None:
         return None
 
-    # Entries are exchanged within groups, which have one column and one owner, and keep padding apart.
-    has_content = (
-        [_to_numpy(arrays_by_path(batch)[mask_path]) for batch in batches] if mask_path else _find_content(tables)
-    )
-    columns = np.concatenate([np.arange(table.size) % table[0].size for table in tables])
-    clients = np.repeat(owners or np.zeros(len(tables)), [table.size for table in tables])
-    group_keys = _join(has_content), clients, columns
-    destinations = np.lexsort(group_keys)
-    entries = _join(tables)
-    random = np.random.default_rng(0)
-
-    def shuffle() -> list[PyTree]:
-        order = random.random(entries.size) * is_target[columns % is_target.size]  # Sequences may differ in length.
-        shuffled = np.empty_like(entries)
-        shuffled[destinations] = entries[np.lexsort((order, *group_keys))]
-        parts = unflatten_arrays(shuffled, tables)
-        return [_replace_array(batch, path, part) for batch, part in zip(batches, parts, strict=True)]
-
+    batches = _limit_entries(batches, path)
     try:
-        shuffled_losses = [compute_loss(shuffle()) for _ in range(_SHUFFLES)]
+        shuffled_losses = list(map(compute_loss, _generate_shuffles(batches, owners, path, mask_path, is_target)))
     except InputError:  # The loss refuses shuffled rows.
         return UNMEASURED
     with np.errstate(invalid="ignore"):
         deviation = float(np.std(shuffled_losses, ddof=1))
     return ShuffleTest(compute_loss(batches), float(np.mean(shuffled_losses)), deviation)
+
+
+def _limit_entries(batches: list[PyTree], path: str) -> list[PyTree]:
+    """Shorten the batches if their arrays at `path` are too large to sort quickly."""
+    shapes = [arrays_by_path(batch)[path].shape for batch in batches]
+    fraction = max(_MAX_ENTRIES / sum(map(math.prod, shapes)), MIN_SHUFFLED_ROWS / sum(shape[0] for shape in shapes))
+    if fraction > 0.5:  # On a node, the losses with and without a few rows would tell of these.
+        return batches
+    return [
+        _take_first_rows(batch, math.ceil(fraction * shape[0])) for batch, shape in zip(batches, shapes, strict=True)
+    ]
+
+
+def _generate_shuffles(
+    batches: list[PyTree], owners: Sequence[int] | None, path: str, mask_path: str | None, is_target: np.ndarray
+) -> Iterator[list[PyTree]]:
+    """Yield copies of the batches in which the target columns of the array at `path` are shuffled over all rows."""
+    tables = [_to_numpy(arrays_by_path(batch)[path]) for batch in batches]
+    entries = _join(tables)
+    if mask_path is None:
+        is_padding = _find_padding(tables) if is_target.sum() > 1 else np.zeros(entries.size, bool)
+    else:
+        is_padding = _join([_to_numpy(arrays_by_path(batch)[mask_path]) for batch in batches]) == 0
+
+    # Entries are exchanged within groups, which have one column and one owner, and keep padding apart.
+    columns = np.concatenate([np.arange(table.size) % table[0].size for table in tables])
+    clients = np.repeat(owners or np.zeros(len(tables), int), [table.size for table in tables])
+    groups = 2 * (columns * (clients.max() + 1) + clients) + is_padding
+    destinations = np.argsort(groups, kind="stable")
+    is_shuffled = is_target[columns % is_target.size]  # Sequences may differ in length.
+
+    random = np.random.default_rng(0)
+    for _ in range(_SHUFFLES):
+        shuffled = np.empty_like(entries)
+        shuffled[destinations] = entries[np.argsort(groups + is_shuffled * random.random(entries.size), kind="stable")]
+        parts = unflatten_arrays(shuffled, tables)
+        yield [_replace_array(batch, path, part) for batch, part in zip(batches, parts, strict=True)]
 
 
 def _find_targets(
@@ -125,7 +146,7 @@ def _find_targets(
     The probes are rows of ones and zeros, which are valid classes, and hide no column in the rounding of a larger one.
     """
     table = _to_numpy(arrays_by_path(batch)[path])
-    first_row = map_arrays(lambda _, array: array[:1] if has_rows(array) else array, batch)
+    first_row = _take_first_rows(batch, 1)
     columns = np.arange(table[0].size)
     blocks = np.array_split(columns, min(columns.size, _MAX_PROBES))
 
@@ -167,14 +188,18 @@ def _make_probe_weights(bias: float, array: PyTree) -> PyTree:
     return arrays.convert_like(entries.reshape(array.shape), array)
 
 
-def _find_content(tables: list[np.ndarray]) -> list[np.ndarray]:
-    """Return for each entry whether it is no padding, which would be the commonest token at the ends of rows."""
+def _find_padding(tables: list[np.ndarray]) -> np.ndarray:
+    """Return for each entry whether it is padding, which would be the commonest token at the ends of the rows."""
     if is_discrete(tables[0]) and tables[0].ndim == 2:
         tokens, counts = np.unique(_join([table[:, -1] for table in tables]), return_counts=True)
-        masks = [table != tokens[counts.argmax()] for table in tables]
+        masks = [table == tokens[counts.argmax()] for table in tables]
         if all(is_padding_mask(mask, [table]) for mask, table in zip(masks, tables, strict=True)):
-            return masks
-    return [np.ones(table.shape, bool) for table in tables]
+            return _join(masks)
+    return np.zeros(sum(table.size for table in tables), bool)
+
+
+def _take_first_rows(batch: PyTree, count: int) -> PyTree:
+    return map_arrays(lambda _, array: array[:count] if has_rows(array) else array, batch)
 
 
 def _join(parts: list[np.ndarray]) -> np.ndarray:
