@@ -148,9 +148,13 @@ def test_a_search_resumes_with_other_workers(serial, pool_map, tmp_path, monkeyp
     assert_same(fl.minimize(make_loss(np), START, **options), serial)
 
 
-def test_a_time_limit_ends_the_wait_for_a_worker():
+def test_a_time_limit_ends_the_wait_for_a_worker(request):
+    has_ended = threading.Event()
+    request.addfinalizer(has_ended.set)  # A thread that stays in a test's code changes how later tests are seeded.
+
     def stalled_map(function, trials):
-        time.sleep(600)
+        has_ended.wait(600)
+        return []
 
     found = fl.minimize(make_loss(np), START, starts=8, workers=stalled_map, seconds=2)
     assert found.status.ending is fl.Ending.BUDGET and found.value < make_loss(np)(START)
