@@ -1,12 +1,12 @@
-# Each target builds the virtual environment that it needs. Needs Python 3.11+, pip, make and git.
-#   make PYTHON=python3.12 test     another Python for the virtual environment
+# Each target builds the virtual environment that it needs. Needs Python 3.14+, pip, make and git.
+#   make PYTHON=python3.14 test     another Python for the virtual environment
 #   make JOBS=8 test                more test processes
 
 PYTHON ?= python3
 JOBS   ?= 2
 # The Pythons of `make release-check`: a version, or the path of an interpreter.
-OLDEST ?= 3.11
-NEWEST ?= 3.13
+OLDEST ?= 3.14
+NEWEST ?= 3.14
 # The commit that `make compare` compares the working tree with.
 BASE   ?= HEAD
 
@@ -24,8 +24,8 @@ help:  ## This list
 # ---- the virtual environment ------------------------------------------------------------------
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || \
-	    { echo "fallline needs Python 3.11 or newer; '$(PYTHON)' is $$($(PYTHON) --version 2>&1). Try: make PYTHON=python3.11 $(MAKECMDGOALS)" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null || \
+	    { echo "fallline needs Python 3.14 or newer; '$(PYTHON)' is $$($(PYTHON) --version 2>&1). Try: make PYTHON=python3.14 $(MAKECMDGOALS)" >&2; exit 1; }
 	@echo "==> new virtual environment in .venv ($$($(PYTHON) --version))"
 	@$(PYTHON) -m venv .venv
 
@@ -61,7 +61,8 @@ $(BIN)/uv: | $(BIN)/python
 	@$(BIN)/uv pip install --python $(BIN)/python --no-deps dp-accounting==0.7.0
 	@touch $@
 
-INSTALL = $(BIN)/uv pip install --quiet --python $(BIN)/python -c constraints.txt $(1)
+# gymnax admits no JAX 0.12, but its tests pass with it.
+INSTALL = $(BIN)/uv pip install --quiet --python $(BIN)/python -c constraints.txt --override <(echo jax) $(1)
 PIP     = $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-input --no-compile -c constraints.txt $(1)
 
 # ---- what a newcomer runs ---------------------------------------------------------------------

@@ -1,7 +1,6 @@
 """What all tests share: the environment they run in, their precision, and how their programs are compiled."""
 
 import gc
-import importlib.metadata
 import itertools
 import os
 import signal
@@ -12,9 +11,6 @@ os.environ["JAX_ENABLE_X64"] = "0"
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # idle threads of PyTorch would spin on the core of another test process
 os.environ.setdefault("JAX_TRACEBACK_IN_LOCATIONS_LIMIT", "0")  # no test reads the Python stack of a compiled operation
-if importlib.metadata.version("jaxlib").startswith("0.10."):
-    # Its older emitters compile a fifth faster. And no core is free to compile the parts of a program side by side.
-    os.environ.setdefault("XLA_FLAGS", "--xla_cpu_use_fusion_emitters=false --xla_cpu_parallel_codegen_split_count=1")
 
 import hypothesis
 import jax
@@ -32,36 +28,9 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONP
 hypothesis.settings.register_profile("seeded", derandomize=True, database=None, deadline=None)
 hypothesis.settings.load_profile("seeded")
 
-if jax.__version__.startswith("0.10."):
-    overheads.share_mlir_contexts()
-
 # The background of a script ignores Ctrl-C, and would hand that down to what the tests start and interrupt.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-def _skip_where_nnx_is_used():
-    """A new JAX can be ahead of Flax. Then `from flax import nnx` gives a stand-in, whose use skips the test."""
-    import flax
-
-    try:
-        importlib.import_module("flax.nnx")
-    except (ImportError, AttributeError) as error:
-        reason = f"flax.nnx cannot be imported with JAX {jax.__version__}: {error}"
-
-        class Absent(type):
-            def __getattr__(cls, name):
-                if name.startswith("_") or name == "pytestmark":
-                    raise AttributeError(name)
-                return cls
-
-            def __call__(cls, *arguments, **options):
-                pytest.skip(reason, allow_module_level=True)
-
-        flax.nnx = Absent("nnx", (), {})
-
-
-_skip_where_nnx_is_used()
 
 
 def pytest_configure(config):

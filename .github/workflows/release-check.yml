@@ -24,7 +24,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: |
-            3.13
-            3.11
+          python-version-file: .python-version
       - run: make ${{ matrix.target }}
