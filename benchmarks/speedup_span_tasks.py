@@ -12,7 +12,6 @@ import json
 import re
 import string
 from collections.abc import Sequence
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -26,16 +25,14 @@ QUESTION_BATCH_SIZE = 4  # a question with its paragraph is several times as lon
 MAX_QUESTION_TOKENS = 384
 MAX_ANSWER_TOKENS = 30
 
-Item = TypeVar("Item")
 
-
-def split_articles(articles: Sequence[list[Item]]) -> tuple[list[Item], list[Item]]:
+def split_articles[Item](articles: Sequence[list[Item]]) -> tuple[list[Item], list[Item]]:
     """Return the items for the calibration, and those for the score."""
     calibration = [item for number, article in enumerate(articles) if number % 3 for item in article]
     return calibration, [item for article in articles[::3] for item in article]
 
 
-def cut(items: list[Item], size: int) -> list[list[Item]]:
+def cut[Item](items: list[Item], size: int) -> list[list[Item]]:
     return [items[start : start + size] for start in range(0, len(items), size)]
 
 

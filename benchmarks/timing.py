@@ -14,15 +14,13 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from benchmarks.recording import RESULTS, record
 
-Answer = TypeVar("Answer")
 
-
-def timed(call: Callable[[], Answer], rounds: int = 1) -> tuple[float, Answer]:
+def timed[Answer](call: Callable[[], Answer], rounds: int = 1) -> tuple[float, Answer]:
     """The least CPU seconds of `rounds` calls, and the last answer."""
     began = time.process_time()
     answer = call()

@@ -24,7 +24,7 @@ def scaled(function, dimension):
     try:
         other = type(function)(dimension)
         other.fun(np.mean(other.bounds, axis=1) + 0.01)
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return None
     return other if len(other.bounds) == dimension else None
 

@@ -16,12 +16,9 @@ import re
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from benchmarks.recording import read_recorded, record
-
-Instance = TypeVar("Instance")
-Answer = TypeVar("Answer")
 
 VERDICTS = ("right", "flagged", "wrong with success")
 
@@ -43,7 +40,7 @@ class Outcome(NamedTuple):
         return "wrong with success" if self.success else "flagged"
 
 
-def run_suite(
+def run_suite[Instance, Answer](
     instances: Mapping[str, Callable[[], Instance]],
     tools: Mapping[str, Callable[[Instance, int], Answer]],
     judge: Callable[[Instance, Answer], Outcome],
@@ -100,7 +97,7 @@ def _parse_command_line() -> argparse.Namespace:
     return options
 
 
-def _run_once(
+def _run_once[Instance, Answer](
     tool: Callable[[Instance, int], Answer], instance: Instance, seed: int, judge: Callable[[Instance, Answer], Outcome]
 ) -> tuple[Outcome, float]:
     """Return the outcome of one call, and its CPU time."""

@@ -50,7 +50,7 @@ def pid(folder, rank):
 def running(number):
     try:
         return Path(f"/proc/{number}/stat").read_text().split(")")[1].split()[0] not in "ZX"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

@@ -188,7 +188,7 @@ def test_bad_arguments_raise_documented_errors(fn, x32, tmp_path, monkeypatch):
 
 
 def test_a_bad_value_that_is_accepted_is_a_fault():
-    def careless(steps: "int" = 1):
+    def careless(steps: int = 1):
         return steps
 
     found = faults(careless, {})

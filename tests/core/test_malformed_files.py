@@ -93,7 +93,7 @@ def refusals(cases, attempt):
     for case in cases:
         try:
             attempt(case)
-        except (fl.CheckpointError, fl.InputError):
+        except fl.CheckpointError, fl.InputError:
             refused += 1
     return refused
 

@@ -252,7 +252,7 @@ def test_a_module_that_the_loss_reads_itself_comes_back_unchanged_after_an_error
 
     try:
         fl.minimize(fl.FiniteSum(loss, torch.tensor(X), 4), module, SGD, steps=100, key=0)
-    except (fl.InputError, KeyboardInterrupt):
+    except fl.InputError, KeyboardInterrupt:
         assert next(calls) == 31
     torch.testing.assert_close(module.state_dict(), before, rtol=0, atol=0)
     assert next(calls) > 30 and all(parameter.grad is None for parameter in module.parameters())

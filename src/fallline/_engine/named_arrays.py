@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeAlias
 
 import numpy as np
 
 __all__ = ["NamedArrays", "extract_section", "join_sections"]
 
-NamedArrays: TypeAlias = Mapping[str, np.ndarray]
+type NamedArrays = Mapping[str, np.ndarray]
 
 
 def join_sections(sections: Mapping[str, Mapping[str, np.ndarray | np.generic | float]]) -> dict[str, np.ndarray]:

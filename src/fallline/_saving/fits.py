@@ -274,7 +274,7 @@ def _check_function(function: Callable[..., PyTree], stored_model: Model, probe:
         model = _match_stored_model(function, stored_model)
         if probe.is_reproduced_by(model):
             return model
-    except (TypeError, ValueError):  # The function takes other arguments, or returns another shape.
+    except TypeError, ValueError:  # The function takes other arguments, or returns another shape.
         pass
     expected = f"{stored_model.text} of the parameters {', '.join(stored_model.names)}, with the values that it had"
     raise InputError("model", got="another function than the one that was fitted", expected=expected)

@@ -3,7 +3,7 @@
 import dataclasses
 import sys
 from collections.abc import Iterator, Mapping
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 import jax
 from jaxtyping import PyTree
@@ -20,8 +20,6 @@ __all__ = [
     "with_stored_names",
     "with_stored_paths",
 ]
-
-_Value = TypeVar("_Value")
 
 
 def _stored_names(cls: type) -> dict[str, str]:
@@ -40,12 +38,12 @@ def current_name(cls: type, name: str) -> str:
     return next((new for new, old in _stored_names(cls).items() if old == name), name)
 
 
-def with_stored_names(cls: type, fields: Mapping[str, _Value]) -> dict[str, _Value]:
+def with_stored_names[Value](cls: type, fields: Mapping[str, Value]) -> dict[str, Value]:
     """Rename the fields of an instance of a class for a file."""
     return {stored_name(cls, name): value for name, value in fields.items()}
 
 
-def with_current_names(cls: type, fields: Mapping[str, _Value]) -> dict[str, _Value]:
+def with_current_names[Value](cls: type, fields: Mapping[str, Value]) -> dict[str, Value]:
     """Undo `with_stored_names`."""
     return {current_name(cls, name): value for name, value in fields.items()}
 

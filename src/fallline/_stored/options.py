@@ -1,11 +1,9 @@
 """The names of solvers and of their options, as pickles, checkpoints and stored commands have them."""
 
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 __all__ = ["drop_obsolete_settings", "upgrade_command", "with_current_options"]
 
-_Value = TypeVar("_Value")
 
 _RENAMED_SOLVERS = {"robust_pca": "trimmed-gradient", "subgm_robust_recovery": "subgradient"}
 
@@ -23,7 +21,7 @@ _RENAMED_OPTIONS = {
 }
 
 
-def with_current_options(function_name: str, options: Mapping[str, _Value]) -> dict[str, _Value]:
+def with_current_options[Value](function_name: str, options: Mapping[str, Value]) -> dict[str, Value]:
     """Rename the stored keyword arguments of one of the library's functions."""
     renames = _RENAMED_OPTIONS.get(function_name, {})
     return {renames.get(name, name): value for name, value in options.items()}

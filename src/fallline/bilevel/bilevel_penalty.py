@@ -634,7 +634,7 @@ def _check_common_arguments(
     if not is_traced(decay):
         try:
             is_valid = not isinstance(decay, bool | str) and 0 <= float(decay) < 0.5
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             is_valid = False
         if not is_valid:
             raise InputError("decay", got=repr(decay), expected="a number of at least 0 and below 1/2: σ must not grow")

@@ -6,7 +6,6 @@ import re
 import textwrap
 import unicodedata
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 
@@ -35,7 +34,7 @@ _CHARACTERS_PER_TOKEN = 32  # read for each token that is needed; tokens have ab
 _NUM_PASSAGES = 64  # into which this budget is divided, so that all parts of a long file are seen
 _TEST_EVERY = 5  # one row or batch in so many is kept from the calibration, to measure the two models
 
-Batch: TypeAlias = dict[str, Tensor]
+type Batch = dict[str, Tensor]
 
 
 def read_text(path: Path, encoding: str | None) -> str:

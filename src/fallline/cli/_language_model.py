@@ -158,7 +158,7 @@ def _find_sentence_files(transformers: ModuleType, name: str) -> list[Path]:
     try:
         # The first of these files, modules.json, lists the modules with their folders.
         modules_file = Path(transformers.utils.cached_file(name, _SENTENCE_FILES[0]))
-    except (OSError, TypeError):  # there is no such file
+    except OSError, TypeError:  # there is no such file
         return []
     folders = [module["path"] for module in json.loads(modules_file.read_text("utf-8")) if module["path"]]
 

@@ -451,7 +451,7 @@ def _parse_time(flag: str, text: str, is_time_of_day: bool) -> np.datetime64:
             time = np.datetime64(round(seconds * 1e6), "us")
         else:
             time = np.datetime64(text, "us")
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         time = np.datetime64("NaT", "us")
 
     if np.isnat(time):

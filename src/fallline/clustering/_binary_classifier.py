@@ -229,7 +229,7 @@ def _as_bits(bits: ArrayLike) -> _Bits:
     try:
         array = np.asarray(detached(bits))
         values = set(np.unique(array).tolist())
-    except (TypeError, ValueError):  # rows of different lengths
+    except TypeError, ValueError:  # rows of different lengths
         raise InputError("bits", got=type(bits).__name__, expected=expected) from None
 
     is_matrix = array.ndim == 2 and array.size > 0

@@ -218,7 +218,7 @@ def _check_between(argument: str, value: float, lower: float, upper: float) -> N
     try:
         is_scalar = not isinstance(value, bool | str) and np.ndim(value) == 0
         is_inside = is_scalar and lower < float(value) < upper
-    except (TypeError, ValueError):  # no number at all
+    except TypeError, ValueError:  # no number at all
         is_inside = False
     if not is_inside:
         bound = f"above {lower:g}" if math.isfinite(lower) else f"below {upper:g}"

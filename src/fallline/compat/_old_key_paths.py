@@ -29,7 +29,7 @@ def restore(read: Callable[[PyTree], PyTree], like: PyTree) -> PyTree:
         raise InputError("read", got=type(read).__name__, expected="a function that restores a file into a pytree")
     try:
         restored = read(like)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return _read_by_old_names(read, like)
 
     # A partial restore raises nothing, and hands back the leaves that it has not found, or copies of them.

@@ -11,7 +11,7 @@ import inspect
 import math
 import warnings
 from collections.abc import Callable, Iterable, Sequence
-from typing import SupportsFloat, TypeVar, cast
+from typing import SupportsFloat, cast
 
 import jax
 import jax.core
@@ -42,7 +42,6 @@ __all__ = [
     "warn_user",
 ]
 
-_Result = TypeVar("_Result")
 
 # So that a message stays readable:
 _MAX_LISTED_CHOICES = 16
@@ -203,7 +202,7 @@ def check_choice(argument: str, value: str, choices: Iterable[str]) -> None:
     raise InputError(argument, got=repr(value), expected=f"one of {', '.join(names)}{hint}")
 
 
-def call_or_raise_input_error(argument: str, label: str, run: Callable[[], _Result]) -> _Result:
+def call_or_raise_input_error[Result](argument: str, label: str, run: Callable[[], Result]) -> Result:
     """Call `run`, which traces the user's function `label`, and report its failure as an `InputError` of `argument`."""
     try:
         return run()

@@ -7,11 +7,11 @@ shape (m, m) if it is dense, and (m, 1) if it is diagonal. Nothing here branches
 from __future__ import annotations
 
 from types import ModuleType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 __all__ = ["Factors", "choose_dense_sides", "clip_update", "is_fit_due", "update_factors", "whiten_matrices"]
 
-Array: TypeAlias = Any  # of JAX or of PyTorch
+type Array = Any  # of JAX or of PyTorch
 
 _STEPS_PER_INTERVAL = 20  # steps after which the interval between fits grows by 1
 _MAX_ENTRY = 10.0  # the author's bound for an entry of the whitened momentum, whose typical size is 1

@@ -453,7 +453,7 @@ def _check_all(
         return
     try:
         array = np.asarray(value, float)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise InputError(argument, got=repr(value), expected=expected) from None
     if not np.all(is_valid(array)):
         raise InputError(argument, got=value, expected=expected)

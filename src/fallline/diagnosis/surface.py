@@ -139,7 +139,7 @@ def _read_grid(grid: PyTree, num_directions: int) -> tuple[np.ndarray, ...]:
     """Return an array of coordinates for each direction."""
     try:
         axes = tuple(np.asarray(a, np.float64).copy() for a in (grid if np.ndim(grid[0]) else [grid] * num_directions))
-    except (TypeError, ValueError, LookupError):
+    except TypeError, ValueError, LookupError:
         axes = ()
     if len(axes) != num_directions or not all(a.ndim == 1 and len(a) > 1 and np.isfinite(a).all() for a in axes):
         raise InputError("grid", got=repr(grid), expected="two or more finite coordinates, or such for each direction")

@@ -6,7 +6,7 @@ import collections
 import copy
 import inspect
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 __all__ = ["TorchOptimizerAdapter"]
 
-_Options: TypeAlias = Mapping[str, Any]  # a parameter group, or the state of one parameter, as PyTorch types them
+type _Options = Mapping[str, Any]  # a parameter group, or the state of one parameter, as PyTorch types them
 
 
 class _TorchOptimizerState(NamedTuple):

@@ -108,7 +108,7 @@ def evaluate_model(model: Model, p: np.ndarray, x: PyTree) -> np.ndarray:
     with jax.enable_x64(True), np.errstate(all="ignore"):
         try:
             return np.asarray(model(p, jax.tree.map(fill_masked, x)))
-        except (IndexError, TypeError):
+        except IndexError, TypeError:
             return np.asarray(model(p, x))
 
 

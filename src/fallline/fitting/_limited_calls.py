@@ -87,7 +87,7 @@ class CallLimit:
         raise _CallLimitExceeded
 
 
-def try_limited_call(function: Callable[..., T], *args: object) -> T | None:
+def try_limited_call[T](function: Callable[..., T], *args: object) -> T | None:
     """Call a function once, and return None if it fails or takes too long."""
     try:
         with np.errstate(all="ignore"):

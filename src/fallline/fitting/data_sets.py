@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable, Collection, Hashable, Mapping
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import jax
 import numpy as np
@@ -33,7 +33,7 @@ __all__ = [
     "read_fit_arguments",
 ]
 
-Columns: TypeAlias = "Mapping[Any, Any] | pd.DataFrame | np.ndarray"
+type Columns = Mapping[Any, Any] | pd.DataFrame | np.ndarray
 """A table: a dictionary of columns, a data frame, or a structured array."""
 
 
@@ -146,7 +146,7 @@ class Reader:
                 array = value
             else:
                 array = as_numpy(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             # NumPy cannot convert durations in months or years to days.
             dtype = getattr(value, "dtype", None)
             is_duration = getattr(dtype, "kind", "") == "m"

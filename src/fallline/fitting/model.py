@@ -87,7 +87,7 @@ class Model:
         try:
             arrays = [np.asarray(fill_value if entry is None else entry, float) for entry in entries]
             columns = np.broadcast_arrays(*arrays)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InputError(argument_name, got=repr(entries), expected="numbers") from None
         if len(columns) != len(self.names):
             raise InputError(

@@ -147,7 +147,7 @@ def set_up_guide(guide: Program, data: tuple) -> None:
 
     try:
         load_numpyro().handlers.substitute(guide, substitute_fn=skip_draw)(*data)
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         parts = _list_automatic_guides(guide)
         if not parts:
             raise

@@ -485,7 +485,7 @@ def _read_per_step_values(name: str, numbers: ArrayLike) -> Float[np.ndarray, ..
         raise InputError(name, got="a schedule", expected="its values: [schedule(t) for t in range(steps)]")
     try:
         values = np.asarray(detached(numbers), np.float64)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise InputError(
             name, got=trees.describe_array(numbers), expected="a number above 0, or one for each step"
         ) from None

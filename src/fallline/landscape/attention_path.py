@@ -258,7 +258,7 @@ def _read_labels(labels: ArrayLike, shape: tuple[int, ...]) -> np.ndarray:
     expected = f"an array of shape {shape} with entries 1 and −1, or 1 and 0"
     try:
         signs = np.asarray(labels, float)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InputError("labels", got=trees.describe_array(labels), expected=expected) from None
 
     are_bits = np.all((signs == 0) | (signs == 1))
@@ -303,7 +303,7 @@ def _read_head_vector(head: ArrayLike, size: int) -> Float[np.ndarray, " d"]:
     expected = f"a finite vector of length {size}, or a function of such vectors"
     try:
         vector = np.asarray(detached(head), float)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InputError("head", got=trees.describe_array(head), expected=expected) from None
     if vector.shape != (size,) or not np.all(np.isfinite(vector)):
         raise InputError("head", got=trees.describe_array(head), expected=expected)

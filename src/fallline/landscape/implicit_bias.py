@@ -338,7 +338,7 @@ def _labels_as_signs(labels: ArrayLike) -> np.ndarray:
     """Convert labels with two different values to −1 for the smaller one and 1 for the larger."""
     try:
         classes, class_indices = np.unique(np.asarray(detached(labels)), return_inverse=True)
-    except (TypeError, ValueError):  # rows of different lengths, or objects without an order
+    except TypeError, ValueError:  # rows of different lengths, or objects without an order
         raise InputError(
             "labels", got=trees.describe_array(labels), expected="an array with two different values"
         ) from None

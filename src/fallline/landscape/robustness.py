@@ -264,7 +264,7 @@ def _read_examples(argument: str, data: LabeledData) -> tuple[Array, Array]:
     expected = f"a label for each of the {len(x)} inputs: 0, 1, 2, …, or −1 and 1" if x.ndim > 0 else "several inputs"
     try:
         y = as_numpy(labels).astype(float)
-    except (ValueError, TypeError):  # names, or rows of different lengths
+    except ValueError, TypeError:  # names, or rows of different lengths
         raise InputError(f"{argument}[1]", got=trees.describe_array(labels), expected=expected) from None
     if y.ndim == 2 and y.shape[1] == 1:
         y = y.ravel()

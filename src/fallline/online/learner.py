@@ -98,7 +98,7 @@ class Learner(eqx.Module):
             projected = self._project(x)
         except InputError:
             raise
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             shapes = ", ".join(trees.describe_array(leaf) for leaf in jax.tree.leaves(x))
             raise InputError(
                 "x0", got=shapes, expected=f"a point of the shape of the set, {type(self.within).__name__}"

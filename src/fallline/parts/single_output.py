@@ -45,7 +45,7 @@ def returns_probabilities(model: Callable[[np.ndarray], ArrayLike], x: np.ndarra
     directions = np.random.default_rng(0).normal(size=rows.shape) * (np.abs(x).max() or 1.0)
     try:
         return all(is_in_range((rows + distance * directions).astype(x.dtype)) for distance in _PROBE_DISTANCES)
-    except (ValueError, AssertionError):  # The model checks the range of its inputs.
+    except ValueError, AssertionError:  # The model checks the range of its inputs.
         return True
 
 

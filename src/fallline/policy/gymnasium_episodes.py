@@ -58,7 +58,7 @@ def _copy_environment(env: Env) -> Env:
         num_complete = len(copies)
         try:
             vars(duplicate)[name] = copy.deepcopy(value, copies)
-        except (TypeError, pickle.PicklingError):  # The new simulator stays, and the incomplete copies are forgotten.
+        except TypeError, pickle.PicklingError:  # The new simulator stays, and the incomplete copies are forgotten.
             for key in list(copies)[num_complete:]:
                 del copies[key]
     return copy.deepcopy(env, copies)

@@ -8,11 +8,10 @@ import os
 import shutil
 from collections.abc import Callable, Generator
 from pathlib import Path
-from typing import Concatenate, ParamSpec
+from typing import Concatenate
 
 __all__ = ["staged_folder", "writes_atomically"]
 
-_P = ParamSpec("_P")
 _STAGING_SUFFIX = ".fallline-part"
 _REPORT_MARKER_FILE = "run.json"  # by which `resume` recognizes its own report
 
@@ -42,11 +41,11 @@ def staged_folder(folder: Path) -> Generator[Path]:
         shutil.rmtree(stage, ignore_errors=True)
 
 
-def writes_atomically(write: Callable[Concatenate[Path, _P], None]) -> Callable[Concatenate[Path, _P], None]:
+def writes_atomically[**P](write: Callable[Concatenate[Path, P], None]) -> Callable[Concatenate[Path, P], None]:
     """Let a function whose first argument is a report folder write it through `staged_folder`."""
 
     @functools.wraps(write)
-    def write_whole(folder: Path, *args: _P.args, **kwargs: _P.kwargs) -> None:
+    def write_whole(folder: Path, *args: P.args, **kwargs: P.kwargs) -> None:
         with staged_folder(folder) as stage:
             write(stage, *args, **kwargs)
 

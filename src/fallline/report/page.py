@@ -7,7 +7,7 @@ import functools
 from collections.abc import Mapping, Sequence
 from importlib import resources
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from ..core.results.records import matches_schema
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Section", "input_files_section", "write_page"]
 
-JsonObject: TypeAlias = Mapping[str, Any]
+type JsonObject = Mapping[str, Any]
 """The content of a JSON file, or a part of it."""
 
 

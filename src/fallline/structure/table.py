@@ -113,7 +113,7 @@ def read_columns(X: ArrayLike) -> tuple[Float[np.ndarray, "n d"], tuple[Hashable
     for index, name in enumerate(names):
         try:
             values[:, index] = array[:, index]
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InputError(
                 "X", got=f"column {name!r} without numbers", expected="numbers alone: leave it out"
             ) from None

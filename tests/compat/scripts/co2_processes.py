@@ -256,7 +256,7 @@ def work(job, rank):
         distributed.init_process_group("gloo", f"file://{store}", rank=rank, world_size=count, timeout=TIMEOUT)
     try:
         (FOLDER / f"{job}.{rank}.json").write_text(json.dumps(run(rank)))
-    except (Exception, pytest.fail.Exception):
+    except Exception, pytest.fail.Exception:
         (FOLDER / f"{job}.{rank}.error").write_text(traceback.format_exc())
         return
     if count > 1 and not job.startswith("lost"):

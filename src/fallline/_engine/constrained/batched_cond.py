@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -18,12 +17,13 @@ from ...core.tracing.program import StaticPart
 
 __all__ = ["rarely", "step_where"]
 
-_Result = TypeVar("_Result")
 
 _MAX_GROUPS = 32  # into which a batch is divided; the members of one group take the costly branch together
 
 
-def rarely(is_needed: Bool[Array, ""], costly: Callable[..., _Result], usual: _Result, *arguments: PyTree) -> _Result:
+def rarely[Result](
+    is_needed: Bool[Array, ""], costly: Callable[..., Result], usual: Result, *arguments: PyTree
+) -> Result:
     """Return `costly(*arguments)` if `is_needed`, and otherwise `usual`, a pytree of arrays with the same shapes.
 
     Under `vmap`, `jax.lax.cond` would compute `costly` for the whole batch. A custom batching rule computes `costly`
@@ -95,14 +95,16 @@ def _branch_in_batch(
     return results, jax.tree.map(lambda _: True, results)
 
 
-def step_where(is_needed: Bool[Array, ""], step: Callable[..., _Result], state: _Result, *parts: PyTree) -> _Result:
+def step_where[Result](
+    is_needed: Bool[Array, ""], step: Callable[..., Result], state: Result, *parts: PyTree
+) -> Result:
     """`step(*parts, state)` where it is needed, and the state elsewhere. `parts` may be problems and solvers.
 
     A loop under `vmap` continues with all members until the last is done. With this, a member pays for its own steps.
     """
     data, static = StaticPart.split(parts)
 
-    def take_step(data: list[Array], state: _Result) -> _Result:
+    def take_step(data: list[Array], state: Result) -> Result:
         return trees.cast_like(step(*static.join(data), state), state)
 
     return rarely(is_needed, take_step, state, data, state)

@@ -12,7 +12,7 @@ Mathematical Programming 63 (1994).
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 from jaxtyping import Array
@@ -32,7 +32,7 @@ _FIRST_STEP = 0.3  # of a variable's scale, so that the first trial stays in the
 _MIN_CURVATURE = 1e-6  # sᵀy, relative to the predicted decrease; less would lengthen the next step a millionfold
 _MIN_KEPT_FRACTION = 1e-6  # of a diagonal entry of H⁻¹ in one update, so that rounding cannot make it negative
 
-_Array: TypeAlias = "np.ndarray | Array"
+type _Array = np.ndarray | Array
 
 
 class Limits(NamedTuple):

@@ -115,7 +115,7 @@ def _broadcast_leaf(name: str, bound: PyTree, shape: tuple[int, ...], dtype_kind
     """Broadcast the bound of one leaf to its shape, check its kind of dtype, and flatten it."""
     try:
         array = jnp.broadcast_to(bound, shape) if is_traced(bound) else np.broadcast_to(bound, shape)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise InputError(
             name, got=trees.describe_array(bound), expected=f"a number or an array of shape {shape}"
         ) from None

@@ -6,7 +6,7 @@ SciPy is imported only where a matrix is sparse or large: a small fit does not w
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -26,7 +26,7 @@ __all__ = [
     "summed",
 ]
 
-Matrix: TypeAlias = Any  # a NumPy array with two axes, or a sparse array of SciPy's
+type Matrix = Any  # a NumPy array with two axes, or a sparse array of SciPy's
 
 MAX_SMALL_MATRIX_ROWS = 32  # rows up to which NumPy's eigenvalues are quicker than importing SciPy
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -44,14 +43,13 @@ DifferentiationMode = Callable[..., tuple[Array | None, Array | None]]
 """`mode(f, x, *arrays)`: the value of f, if it comes at no cost, and the products of a derivative with the seeds."""
 
 _VectorFunction = Callable[[Array], Array]
-_Result = TypeVar("_Result")
 
 
-class SharedSlots(Generic[_Result]):
+class SharedSlots[Result]:
     """`find(*key)` returns a list for each of the latest keys. It is empty until a caller appends the key's result."""
 
     def __init__(self, max_keys: int):
-        self.find: Callable[..., list[_Result]] = functools.lru_cache(max_keys)(lambda *_: [])
+        self.find: Callable[..., list[Result]] = functools.lru_cache(max_keys)(lambda *_: [])
 
 
 @dataclasses.dataclass(frozen=True)

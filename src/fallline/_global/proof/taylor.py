@@ -18,7 +18,7 @@ import dataclasses
 import functools
 import itertools
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 
@@ -44,10 +44,10 @@ __all__ = [
     "where",
 ]  # fmt: skip
 
-Monomial: TypeAlias = tuple[int, ...]
+type Monomial = tuple[int, ...]
 """The indices of the one or two variables of a basis function."""
 
-Attribution: TypeAlias = dict[int, np.ndarray]
+type Attribution = dict[int, np.ndarray]
 """The fraction of an amount that each variable causes. It guides the splitting of boxes, and no bound rests on it."""
 
 NOWHERE, SOMEWHERE, EVERYWHERE = (np.full((1, 1), level, np.int8) for level in range(3))
@@ -195,7 +195,7 @@ def combine_attributions(
     return _normalize_to_fractions(totals)
 
 
-def _accumulate(sums: dict[_Key, np.ndarray], key: _Key, addend: np.ndarray) -> None:
+def _accumulate[Key](sums: dict[_Key, np.ndarray], key: _Key, addend: np.ndarray) -> None:
     sums[key] = sums[key] + addend if key in sums else addend
 
 

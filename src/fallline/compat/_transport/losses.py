@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TypeAlias
 
 from ...core.errors import InputError, check_count, check_positive, summarize_error, warn_user
 from ...core.models.tensors import Tensor, import_torch, is_tensor
@@ -12,7 +11,7 @@ from ...transport.monge_map import read_cost_power
 from .arguments import as_result, read_clouds, read_tensor, read_weights
 from .entropic import entropic_value
 
-CostArgument: TypeAlias = float | str | Callable[[Tensor, Tensor], Tensor]
+type CostArgument = float | str | Callable[[Tensor, Tensor], Tensor]
 
 _DIVERGENCE_EPSILON = 0.05  # as a fraction of the mean cost; `transport.monge_gap` fits its maps with the same
 

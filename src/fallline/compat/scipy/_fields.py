@@ -53,7 +53,7 @@ class Result(OptimizeResult):
         return name == "certificate" or super().__contains__(name)
 
     def get(self, name: str, default: object = None) -> object:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self[name] if name in self else default  # noqa: SIM401
+        return self[name] if name in self else default
 
     def __reduce__(self) -> tuple[type[OptimizeResult], tuple[dict[str, object]]]:
         self._complete()

@@ -32,7 +32,7 @@ def split_bounds(bounds: Any, n: int) -> tuple[np.ndarray, np.ndarray]:
     """
     try:
         limits = _bounds_as_rows(bounds, n)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InputError(
             "bounds", got=repr(bounds), expected=f"Bounds, or {n} pairs (min, max), one for each variable"
         ) from None
@@ -151,7 +151,7 @@ class Callback:
             raise InputError("callback", got=repr(callback), expected="a function, or None")
         try:
             parameter_names = set(inspect.signature(callback).parameters)
-        except (TypeError, ValueError):  # a built-in function
+        except TypeError, ValueError:  # a built-in function
             parameter_names = set()
         self.callback = callback
         self.fields = fields

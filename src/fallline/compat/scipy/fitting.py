@@ -156,7 +156,7 @@ def bound_vectors(bounds: Any, n: int) -> tuple[np.ndarray, np.ndarray]:
     try:
         sides = (np.squeeze(bounds.lb), np.squeeze(bounds.ub)) if isinstance(bounds, Bounds) else bounds
         lower, upper = (as_vector(side) for side in sides)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InputError(
             "bounds", got=repr(bounds), expected=f"Bounds, or (lower, upper), each a number or {n} of them"
         ) from None

@@ -7,18 +7,18 @@ checkpoints know it, and a chain of several has no mark.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar, cast
+from typing import cast
 
 import optax
 
 from .solver import Solver
 
-_Transformation = TypeVar("_Transformation", bound=optax.GradientTransformation)
-
 RunPlanner = Callable[[int], Solver]
 
 
-def with_algorithm(transformation: _Transformation, algorithm_id: str) -> _Transformation:
+def with_algorithm[Transformation: optax.GradientTransformation](
+    transformation: Transformation, algorithm_id: str
+) -> Transformation:
     """Mark a new transformation with the id that results name as their `algorithm`."""
     vars(transformation.update)["_fallline_algorithm"] = (algorithm_id,)
     return transformation
@@ -29,7 +29,9 @@ def read_algorithm(transformation: object) -> tuple[str, ...]:
     return getattr(getattr(transformation, "update", None), "_fallline_algorithm", ())
 
 
-def with_planner(transformation: _Transformation, planner: RunPlanner, steps: int | None) -> _Transformation:
+def with_planner[Transformation: optax.GradientTransformation](
+    transformation: Transformation, planner: RunPlanner, steps: int | None
+) -> Transformation:
     """Let `minimize` take a new transformation as its solver, by default for `steps` steps.
 
     `planner` builds the solver for the run's number of steps.

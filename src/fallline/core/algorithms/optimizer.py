@@ -671,7 +671,7 @@ def _fails_when_traced(factory: Callable, options: dict[str, Any], names: list[s
     test_params = {"w": jax.ShapeDtypeStruct((2, 2), jnp.float32)}
     try:
         jax.eval_shape(update_once, [_abstract_scalar(options[name]) for name in names], test_params)
-    except (jax.errors.JAXTypeError, jax.errors.JAXIndexError):
+    except jax.errors.JAXTypeError, jax.errors.JAXIndexError:
         return True
     except TypeError as error:
         return any(word in str(error).lower() for word in ("traced", "tracer", "concrete"))

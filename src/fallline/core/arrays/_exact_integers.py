@@ -9,7 +9,6 @@ from __future__ import annotations
 import importlib.util
 import weakref
 from collections.abc import Sequence
-from typing import TypeVar
 
 import jax
 import numpy as np
@@ -19,7 +18,6 @@ from .inputs import needs_64_bits, warn_if_cast_to_32_bits
 
 __all__ = ["recall_narrowed", "recall_unrounded", "reduce_with_integers", "remember_integers", "remember_unrounded"]
 
-_T = TypeVar("_T")
 
 _exact_by_id_of_rounded: dict[int, np.ndarray] = {}
 _integers_by_id_of_narrowed: dict[int, np.ndarray] = {}
@@ -73,9 +71,9 @@ def reduce_with_integers(problem: object) -> tuple[object, ...] | None:
     return create_with_integers, (type(problem), rounded, recall_unrounded(rounded), narrowed), problem.__getstate__()
 
 
-def create_with_integers(
-    cls: type[_T], rounded: list[object], exact: list[np.ndarray], narrowed: Sequence[jax.Array] = ()
-) -> _T:
+def create_with_integers[T](
+    cls: type[T], rounded: list[object], exact: list[np.ndarray], narrowed: Sequence[jax.Array] = ()
+) -> T:
     """Remember the integers of a problem that is being unpickled, and return it without fields. Pickles name this."""
     for floats, integers in zip(rounded, exact, strict=True):
         _remember(_exact_by_id_of_rounded, floats, integers)

@@ -302,7 +302,7 @@ def as_floats(
     if not isinstance(value, jax.Array):  # Tracers count as JAX arrays.
         try:
             array = as_numpy(value)
-        except (ValueError, TypeError):  # For example, the rows have different lengths.
+        except ValueError, TypeError:  # For example, the rows have different lengths.
             raise InputError(argument, got=trees.describe_array(value), expected=expected) from None
 
     # NumPy reads Python floats as float64. The user did not ask for 64 bits then, so losing them is worth no warning.
@@ -341,7 +341,7 @@ def as_float64(argument: str, value: object, expected: str, *, ndim: int | None 
     """
     try:
         array = as_numpy(value)
-    except (ValueError, TypeError):  # rows of different lengths, or a tracer
+    except ValueError, TypeError:  # rows of different lengths, or a tracer
         raise InputError(argument, got=trees.describe_array(value), expected=expected) from None
 
     is_real = array.dtype.kind in "biuf"

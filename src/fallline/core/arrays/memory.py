@@ -27,7 +27,7 @@ def device_memory_bytes() -> float:
         return float(psutil.virtual_memory().total)
     try:
         return float(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
-    except (AttributeError, ValueError, OSError):
+    except AttributeError, ValueError, OSError:
         return math.inf
 
 

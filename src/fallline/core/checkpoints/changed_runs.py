@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -50,7 +49,6 @@ __all__ = [
     "stored_search_hash",
 ]
 
-_T = TypeVar("_T")
 
 SPENT_BUDGET = "a new run would spend the privacy budget again"  # The reason to refuse any private run.
 
@@ -73,15 +71,15 @@ def has_changed(algorithm: str, saved: SavedRun) -> bool:
     return stored < current
 
 
-def restart_if_changed(
+def restart_if_changed[T](
     algorithm: str,
     checkpoint: Checkpoint | str | Path | None,
-    read_start: Callable[[SavedRun], _T],
+    read_start: Callable[[SavedRun], T],
     *,
     team: ProcessTeam | None = None,
     is_outdated: Callable[[SavedRun], bool] = lambda saved: False,
     data_arguments: Collection[str] = (),
-) -> _T | None:
+) -> T | None:
     """Return the start that replaces the caller's own if the folder's run began with an earlier algorithm, else None.
 
     Call this before anything else reads the folder. Every later call of the new run gets the same start.

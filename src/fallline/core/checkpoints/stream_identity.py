@@ -191,7 +191,7 @@ def _project_data_set(data: PyTree, rows: np.ndarray | None) -> np.ndarray | Non
     try:
         size = len(data)
         attributes = jax.tree.leaves(list(vars(data).values()), is_leaf=lambda node: _is_long_list(node, size))
-    except (TypeError, ValueError, NotImplementedError):  # It has no length, or attributes that JAX cannot list.
+    except TypeError, ValueError, NotImplementedError:  # It has no length, or attributes that JAX cannot list.
         return None
     arrays = [array for array in attributes if _is_in_memory(array) and array.shape[:1] == (size,)]
     return _project_arrays([array for array in arrays if not _is_permutation(array)], rows)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import equinox as eqx
 import jax
@@ -30,7 +30,6 @@ from ._bounded_jit import BoundedCacheJit, CompilerOptions
 
 __all__ = ["AdaptiveEffortJit", "QuickCompileJit", "jit_adaptive_effort", "jit_run_once", "jit_with_problem"]
 
-R = TypeVar("R")
 
 _MAX_QUICK_COORDINATES = 64  # with up to so many coordinates, compiling takes longer than computing
 
@@ -112,12 +111,12 @@ def _choose_compile_effort(work: WorkEstimate, runs_once: bool, has_passes: bool
     return "lean" if work.entries <= max_entries * work.operations else "full"
 
 
-def jit_run_once(fn: Callable[..., R]) -> Callable[..., R]:
+def jit_run_once[R](fn: Callable[..., R]) -> Callable[..., R]:
     """`equinox.filter_jit` for set-up code, which runs a few times at most."""
     return _filter_jit(fn, runs_once=True)
 
 
-def jit_adaptive_effort(fn: Callable[..., R]) -> Callable[..., R]:
+def jit_adaptive_effort[R](fn: Callable[..., R]) -> Callable[..., R]:
     """`equinox.filter_jit` for code that may run any number of times."""
     return _filter_jit(fn, runs_once=False)
 
@@ -144,7 +143,7 @@ def _join_arrays(arrays: list[Any], static: tuple[Any, ...]) -> PyTree:
     return jax.tree.unflatten(structure, leaves)
 
 
-def _filter_jit(fn: Callable[..., R], *, runs_once: bool) -> Callable[..., R]:
+def _filter_jit[R](fn: Callable[..., R], *, runs_once: bool) -> Callable[..., R]:
     """Compile `fn` as `equinox.filter_jit` does: arrays are traced, and all other arguments and results are static.
 
     The compiler's effort is chosen from the size of the traced program (`AdaptiveEffortJit`). `runs_once` marks set-up

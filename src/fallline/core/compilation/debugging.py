@@ -9,20 +9,18 @@ from __future__ import annotations
 import contextvars
 import functools
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import jax
 
 __all__ = ["allows_nonfinite", "rerun_with_nan_debugging"]
 
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
 _user_debug_flags = contextvars.ContextVar[tuple[bool, bool]](
     "switches", default=(False, False)
 )  # as the user set them
 
 
-def allows_nonfinite(function: Callable[_P, _R]) -> Callable[_P, _R]:
+def allows_nonfinite[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function to run with `jax.debug_nans` and `jax.debug_infs` turned off.
 
     The user's settings are saved in the context variable `_user_debug_flags`, so that `rerun_with_nan_debugging` can
@@ -30,7 +28,7 @@ def allows_nonfinite(function: Callable[_P, _R]) -> Callable[_P, _R]:
     """
 
     @functools.wraps(function)
-    def call(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def call(*args: P.args, **kwargs: P.kwargs) -> R:
         user_settings = bool(jax.debug_nans.value), bool(jax.debug_infs.value)
         if not any(user_settings):
             return function(*args, **kwargs)

@@ -7,7 +7,7 @@ import importlib.util
 import math
 import os
 from collections.abc import Generator, Mapping
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from .._threads import restoring, shared_by_threads
 from .tensors import import_torch
@@ -15,7 +15,7 @@ from .tensors import import_torch
 if TYPE_CHECKING:
     from torch import device, dtype  # pyright: ignore[reportMissingImports]
 
-AutocastState: TypeAlias = "Mapping[str, dtype]"  # by the type of each device on which autocast is enabled
+type AutocastState = Mapping[str, dtype]  # by the type of each device on which autocast is enabled
 
 
 def leave_gpu_memory_to_pytorch() -> None:

@@ -116,7 +116,7 @@ def list_gradient_dtypes(node: Node) -> list[object]:
     """List the dtypes of the gradients that a node of autograd receives."""
     try:
         return [metadata.dtype for metadata in node._input_metadata]  # pyright: ignore[reportPrivateUsage]
-    except (AttributeError, RuntimeError):  # Not every custom operation describes its results.
+    except AttributeError, RuntimeError:  # Not every custom operation describes its results.
         return []
 
 

@@ -70,7 +70,7 @@ def bridge_for(model: PyTree, function: Callable[..., PyTree], argument: str) ->
     return _bridge(function, argument) if _has_node(model, _is_stand_in) else function
 
 
-def bridge_fields(problem: _T, *names: str) -> _T:
+def bridge_fields[T](problem: _T, *names: str) -> _T:
     """Return a problem for stand-ins. The named fields hold its functions in PyTorch, or problems that have such."""
     return _replace_fields(problem, {name: _bridge(getattr(problem, name), name) for name in names})
 
@@ -120,7 +120,7 @@ def takes_modules(
     return decorate
 
 
-def _replace_fields(instance: _T, fields: dict[str, PyTree]) -> _T:
+def _replace_fields[T](instance: _T, fields: dict[str, PyTree]) -> _T:
     """Return a copy of an instance, which may be frozen, with other values in some fields."""
     duplicate = copy.copy(instance)
     for name, value in fields.items():

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Hashable, Mapping
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import equinox as eqx
 import jax
@@ -31,7 +31,7 @@ from .torch_translation import TranslatedModule, call_on_example
 
 __all__ = ["Bridged", "Form", "StandIn"]
 
-Form: TypeAlias = Literal["example", "rows", "layers"]
+type Form = Literal["example", "rows", "layers"]
 """How a tool calls a model: on one example, on rows of them, or on one example in order to read its layers."""
 
 _EXPECTED_PASS = "one that is the same each time in evaluation mode: let it depend on `self.training`"

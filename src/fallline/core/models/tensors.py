@@ -7,7 +7,7 @@ import dataclasses
 import importlib
 import sys
 from collections.abc import Callable, Mapping, MutableMapping
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
 import numpy as np
@@ -32,8 +32,8 @@ __all__ = [
 ]
 
 # PyTorch is optional, so its types cannot be named.
-Tensor: TypeAlias = Any  # a `torch.Tensor`; in code that is written for both, also a NumPy array
-Module: TypeAlias = Any  # a `torch.nn.Module`
+type Tensor = Any  # a `torch.Tensor`; in code that is written for both, also a NumPy array
+type Module = Any  # a `torch.nn.Module`
 
 
 def import_torch() -> Any:

@@ -6,7 +6,7 @@ import contextlib
 import functools
 import threading
 from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import equinox as eqx
 import jax
@@ -35,7 +35,7 @@ _ENTRIES_PER_CALL = 100_000  # as long as it takes to put a point into the modul
 _NUM_COMPARED_POINTS = 4  # of a loss and its translation
 _MAX_NAMES_SHOWN = 3  # in a message
 
-_Point: TypeAlias = Mapping[str, np.ndarray]
+type _Point = Mapping[str, np.ndarray]
 
 
 class _ThreadCache(threading.local):

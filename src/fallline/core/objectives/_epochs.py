@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 from collections.abc import Generator
-from typing import TypeVar, cast
+from typing import cast
 
 import jax
 import jax.numpy as jnp
@@ -18,7 +18,6 @@ from jaxtyping import Array
 
 __all__ = ["draw_rows", "shuffle_positions", "visiting_epochs"]
 
-_Integers = TypeVar("_Integers", np.ndarray, Array)
 
 _ROUNDS = 20  # Each one halves the chance that two neighbors stay together.
 
@@ -26,7 +25,9 @@ _ROUNDS = 20  # Each one halves the chance that two neighbors stay together.
 _current_step = contextvars.ContextVar[tuple[Array | None, Array, Array] | None]("step_in_epochs", default=None)
 
 
-def shuffle_positions(positions: _Integers, num_rows: int, key_words: np.ndarray | Array) -> _Integers:
+def shuffle_positions[Integers: (np.ndarray, Array)](
+    positions: Integers, num_rows: int, key_words: np.ndarray | Array
+) -> Integers:
     """Return the row at each of these positions, which count the rows drawn since the start. All are uint32."""
     size = np.uint32(num_rows)
     rows = positions % size
@@ -39,10 +40,10 @@ def shuffle_positions(positions: _Integers, num_rows: int, key_words: np.ndarray
         partners = partners + size * (partners >> 31)  # A difference below 0 has wrapped around.
         swaps = _hash(round_seeds + rows * partners + (rows ^ partners)) >> 31
         rows = rows + swaps * (partners - rows)
-    return cast(_Integers, rows)
+    return cast(Integers, rows)
 
 
-def _hash(words: _Integers) -> _Integers:
+def _hash[Integers: (np.ndarray, Array)](words: Integers) -> Integers:
     """Mix the bits of each word, by the finalizer of MurmurHash3."""
     words = (words ^ (words >> 16)) * np.uint32(0x85EBCA6B)
     words = (words ^ (words >> 13)) * np.uint32(0xC2B2AE35)

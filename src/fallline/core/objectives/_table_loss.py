@@ -7,7 +7,6 @@ import itertools
 import sys
 import warnings
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import jax
 from jaxtyping import PyTree
@@ -21,7 +20,6 @@ from ._sparse_rows import BatchedRows, SparseRows
 
 __all__ = ["TableLoss", "cast_problem", "encode_tables", "has_frames", "has_uneven_sparse_rows", "read_exact_data"]
 
-_Problem = TypeVar("_Problem")
 _Reader = FrameRows | SparseRows | BatchedRows
 
 
@@ -100,7 +98,7 @@ def read_exact_data(problem: PyTree, *, for_jax: bool = True) -> PyTree:
     return _map_frames(lambda reader, rows: reader.attach_integers(rows, for_jax=for_jax), problem)
 
 
-def cast_problem(problem: _Problem) -> _Problem:
+def cast_problem[Problem](problem: Problem) -> Problem:
     """Round the arrays of a problem to the run's precision. A frame warns later, about the columns that are read."""
 
     def round_frame(reader: FrameRows, rows: PyTree) -> PyTree:

@@ -6,7 +6,7 @@ import contextlib
 import functools
 import types
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import equinox as eqx
 import jax
@@ -38,8 +38,6 @@ __all__ = [
     "trace_problem",
     "trace_user_function",
 ]
-
-_Result = TypeVar("_Result")
 
 
 class TracedObjective(Problem):
@@ -209,13 +207,13 @@ def _refuse_function_options(problem: Problem, args: tuple, has_aux: bool) -> No
         raise InputError("has_aux", got=True, expected=expected)
 
 
-def call_with_converted_args(args: tuple, use: Callable[[tuple], _Result]) -> _Result:
+def call_with_converted_args[Result](args: tuple, use: Callable[[tuple], Result]) -> Result:
     """Convert the user's further arguments to arrays in the precision of the run, and return `use(args)`.
 
     A function may read a data frame by its column names, or compute with it as an array: both are tried, in this order.
     """
 
-    def attempt(*, converts_frames: bool) -> _Result:
+    def attempt(*, converts_frames: bool) -> Result:
         converted = tuple(inputs.as_arrays(argument, converts_pandas=converts_frames) for argument in args)
         inputs.check_finite("args", converted)
         result = use(converted)

@@ -238,7 +238,7 @@ def _as_limit(name: str, limit: ArrayLike) -> np.ndarray:
     expected = "a number, or one for each constraint"
     try:
         array = np.asarray(detached(limit), float)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InputError(name, got=trees.describe_array(limit), expected=expected) from None
     if array.ndim > 1:
         raise InputError(name, got=trees.describe_array(array), expected=expected)

@@ -156,7 +156,7 @@ def check_constraint_output(
     try:
         lower = np.broadcast_to(np.asarray(low, float), (count,))
         upper = np.broadcast_to(np.asarray(high, float), (count,))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         got = f"limits of shapes {np.shape(low)} and {np.shape(high)} for {count} values"
         raise InputError(constraint_name, got, expected="a number, or one limit for each value") from None
     if not (lower <= upper).all():

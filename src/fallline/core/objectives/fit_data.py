@@ -99,7 +99,7 @@ def as_numeric_array(argument: str, value: object, expected: str = "numbers") ->
     try:
         days_and_origin = as_days(value)
         array = as_numpy(value) if days_and_origin is None else days_and_origin[0]
-    except (ValueError, TypeError):  # rows of different lengths
+    except ValueError, TypeError:  # rows of different lengths
         raise InputError(argument, got=trees.describe_array(value), expected=expected) from None
 
     if array.dtype.kind not in "biufc" or not array.size:

@@ -10,7 +10,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -21,8 +21,6 @@ from jaxtyping import Array, Float, PyTree
 from ..tracing._private_jax import CALLBACK_LOGGER
 
 __all__ = ["call_on_host", "pure_host_callback", "recording_callback_error", "reraising_callback_errors"]
-
-_Array = TypeVar("_Array", Array, np.ndarray)
 
 
 def call_on_host(
@@ -78,11 +76,11 @@ def call_with_all_bits(function: Callable[..., PyTree], types: PyTree, *argument
     return jax.tree.map(_from_words, words, types)
 
 
-def _to_words(array: _Array) -> _Array:
+def _to_words[AnyArray: (Array, np.ndarray)](array: AnyArray) -> AnyArray:
     return array.ravel().view(np.uint32) if array.dtype.itemsize == 8 else array
 
 
-def _from_words(words: _Array, kind: jax.ShapeDtypeStruct) -> _Array:
+def _from_words[AnyArray: (Array, np.ndarray)](words: AnyArray, kind: jax.ShapeDtypeStruct) -> AnyArray:
     return words.view(kind.dtype).reshape(kind.shape) if kind.dtype.itemsize == 8 else words
 
 

@@ -164,7 +164,7 @@ class HostObjective:
         answer = np.asarray(returned)
         try:
             return _as_real(answer).reshape(())
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             got = f"{self.functions.label('value')} returning {answer.dtype}{list(answer.shape)}"
             raise InputError("value", got, expected="one real number") from None
 

@@ -317,7 +317,7 @@ def _key_parameter(loss: Callable[..., Any]) -> inspect.Parameter | None:
     """Return the parameter through which a loss takes a random key: its third, if that is required or is `key=None`."""
     try:
         parameters = list(inspect.signature(loss).parameters.values())
-    except (TypeError, ValueError):  # some built-in functions have no signature
+    except TypeError, ValueError:  # some built-in functions have no signature
         return None
     if len(parameters) < 3:
         return None

@@ -12,12 +12,9 @@ import logging
 import re
 import traceback
 from collections.abc import Callable, Generator
-from typing import TypeVar
 
 from ..errors import FalllineError, InputError, summarize_error
 from ..tracing._private_jax import CALLBACK_LOGGER
-
-_Result = TypeVar("_Result")
 
 _NUMERICAL_ERRORS = (RuntimeError, ArithmeticError, ValueError, AssertionError)
 
@@ -84,9 +81,9 @@ def current_trial_errors() -> TrialErrors:
     return _current_errors.get() or TrialErrors()
 
 
-def evaluate_trial(
-    evaluate: Callable[[], _Result], undefined: Callable[[], _Result], is_start: Callable[[], bool]
-) -> _Result:
+def evaluate_trial[Result](
+    evaluate: Callable[[], Result], undefined: Callable[[], Result], is_start: Callable[[], bool]
+) -> Result:
     """Return `evaluate()`, or `undefined()` if it fails with a numerical error at a point other than the start.
 
     Outside `tolerating_trial_errors` no warning could name the error, so only PyTorch's checks of a domain count.

@@ -82,7 +82,7 @@ def _can_pickle(value: object) -> bool:
     with open(os.devnull, "wb") as sink:
         try:
             pickle.dump(value, sink, pickle.HIGHEST_PROTOCOL)
-        except (pickle.PicklingError, AttributeError, TypeError):
+        except pickle.PicklingError, AttributeError, TypeError:
             return False
     return True
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, closing, contextmanager
-from typing import Generic, NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self
 
 import numpy as np
 from jaxtyping import PyTree
@@ -29,7 +29,6 @@ from .progress import Progress, ProgressBar, compile_clock
 
 __all__ = ["HostLoop", "ProgressView", "StateLoop", "run_host_loop"]
 
-_S = TypeVar("_S")
 
 _LONG_STEP_SECONDS = 0.8  # without compiling; a shorter step is finished, and a request to stop waits for it
 
@@ -285,7 +284,7 @@ def _seconds_without_compiling() -> float:
     return time.perf_counter() - compile_clock.seconds
 
 
-class StateLoop(HostLoop, Generic[_S]):
+class StateLoop[S](HostLoop):
     """A host loop that holds the `state` of its iteration after `step` steps, records it, and resumes it.
 
     The arguments are those of `run_host_loop`.
@@ -294,10 +293,10 @@ class StateLoop(HostLoop, Generic[_S]):
     def __init__(
         self,
         label: str,
-        state: _S,
+        state: S,
         steps: int | None,
-        compute_metrics: Callable[[_S], Mapping[str, float]],
-        get_point: Callable[[_S], PyTree],
+        compute_metrics: Callable[[S], Mapping[str, float]],
+        get_point: Callable[[S], PyTree],
     ):
         super().__init__(label, steps, self._view_state)
         self.state = state
@@ -315,7 +314,7 @@ class StateLoop(HostLoop, Generic[_S]):
         return columns | {"step": np.array(list(self.records))}
 
     def resume_from_checkpoint(
-        self, identity: Mapping[str, object] | None = None, template: Callable[[], _S] | None = None
+        self, identity: Mapping[str, object] | None = None, template: Callable[[], S] | None = None
     ) -> None:
         """Turn on checkpoints if the user has given a folder, and continue from the latest checkpoint, if any.
 
@@ -350,7 +349,7 @@ class StateLoop(HostLoop, Generic[_S]):
         recorded_names = list(initial_record.keys())
         return build_call_header(self.label, {**arguments, **substitutes}, recorded_names)
 
-    def record(self, state: _S, step: int) -> None:
+    def record(self, state: S, step: int) -> None:
         """Set the state after a step, and add its measures to the history."""
         self.state = state
         self.step = step
@@ -384,21 +383,21 @@ class StateLoop(HostLoop, Generic[_S]):
         self.records = {t: {name: float(saved.history[name][i]) for name in names} for i, t in enumerate(steps)}
 
 
-def run_host_loop(
+def run_host_loop[S](
     label: str,
-    state: _S,
-    advance: Callable[[_S, int], _S],
+    state: S,
+    advance: Callable[[S, int], S],
     steps: int | None,
     *,
     chunk: int = 1,
-    count: Callable[[_S], int] | None = None,
-    is_done: Callable[[_S], bool] = lambda state: False,
-    compute_metrics: Callable[[_S], Mapping[str, float]] = lambda state: {},
-    get_point: Callable[[_S], PyTree] = lambda state: state,
+    count: Callable[[S], int] | None = None,
+    is_done: Callable[[S], bool] = lambda state: False,
+    compute_metrics: Callable[[S], Mapping[str, float]] = lambda state: {},
+    get_point: Callable[[S], PyTree] = lambda state: state,
     identity: Mapping[str, object] | None = None,
-    template: Callable[[], _S] | None = None,
-    verify: Callable[[StateLoop[_S]], None] = lambda loop: None,
-) -> StateLoop[_S]:
+    template: Callable[[], S] | None = None,
+    verify: Callable[[StateLoop[S]], None] = lambda loop: None,
+) -> StateLoop[S]:
     """Run an iteration in Python, with a progress bar, a callback, a time limit and checkpoints.
 
     These options come from the enclosing call of a function that is decorated with `accepts_run_options`.

@@ -16,7 +16,7 @@ import os
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
-from typing import ParamSpec, TypedDict, TypeVar, cast
+from typing import TypedDict, cast
 
 import jax
 import numpy as np
@@ -51,9 +51,6 @@ __all__ = [
     "using_point_transform",
 ]
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
-_Solution = TypeVar("_Solution", bound=Solution)
 
 _DEFAULT_OPTIONS = {"callback": None, "checkpoint": None, "progress": "auto", "seconds": None}
 _current_job = contextvars.ContextVar["Job | None"]("job", default=None)
@@ -221,7 +218,7 @@ def current_team() -> ProcessTeam:
     return ProcessTeam(None) if job is None else job.team
 
 
-def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:
+def accepts_run_options[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorate a function so that its keywords `progress`, `callback`, `checkpoint` and `seconds` govern all its loops.
 
     Each call runs as a `Job`, which holds these options in a context variable, where the loops find them.
@@ -231,7 +228,7 @@ def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:
     as_data = functools.partial(detached, keeps_device="args" in inspect.signature(function).parameters)
 
     @functools.wraps(function)
-    def run_job(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def run_job(*args: P.args, **kwargs: P.kwargs) -> T:
         options = {name: kwargs.get(name, default) for name, default in _DEFAULT_OPTIONS.items()}
         call = functools.partial(function, *map(as_data, args), **{name: as_data(a) for name, a in kwargs.items()})
         if _continues_current_job(options):
@@ -315,7 +312,7 @@ def current_stop_reason() -> Ending | None:
     return None if job is None else job.stop_reason
 
 
-def mark_if_stopped(solution: _Solution) -> _Solution:
+def mark_if_stopped[AnySolution: Solution](solution: AnySolution) -> AnySolution:
     """Give a solution the status of the whole call if that was stopped, so that it left some attempt unfinished."""
     stopped = current_stop_reason()
     if stopped is None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import TypeVar
 
 import jax
 import jax.core
@@ -29,13 +28,12 @@ __all__ = [
 ]
 
 Shardings = tuple[NamedSharding | None, ...]
-_Tree = TypeVar("_Tree")
 
 _LARGE_BYTES = 2**20  # a smaller array is copied in about the time that a call takes anyway
 _ALIGNMENT = 64  # bytes: on a CPU, JAX uses an array that begins at such an address without a copy
 
 
-def move_data_to_device(tree: _Tree) -> _Tree:
+def move_data_to_device[Tree](tree: Tree) -> Tree:
     """The pytree with its large NumPy arrays on the default device."""
 
     def place(leaf: object) -> object:

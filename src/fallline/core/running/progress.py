@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 
@@ -20,7 +20,6 @@ from ._interrupts import deferring_interrupts
 
 __all__ = ["Progress", "ProgressBar", "check_progress_option", "compile_clock", "deferring_interrupts"]
 
-_T = TypeVar("_T")
 
 _BAR_DELAY_SECONDS = 1.0  # a shorter call shows no bar
 _CELL_INTERVAL_SECONDS = 0.2  # Jupyter drops the output of a cell that sends too often
@@ -195,7 +194,7 @@ class ProgressBar:
             self._bar.stop()
 
 
-def iterate_with_progress(label: str, items: Iterable[_T], total: int | None, show: bool | str) -> Iterator[_T]:
+def iterate_with_progress[T](label: str, items: Iterable[T], total: int | None, show: bool | str) -> Iterator[T]:
     """Yield the items with a bar, for work that has no result before its end."""
     with closing(ProgressBar(label, total, show)) as bar:
         for done, item in enumerate(items):

@@ -304,7 +304,7 @@ def evaluate_user_metrics(metrics: Mapping[str, Callable[[PyTree], Any]], x: PyT
         value = metric(x)
         try:
             values[name] = float(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InputError(
                 f"metrics[{name!r}]", got=trees.describe_array(value), expected="one real number as its result"
             ) from None

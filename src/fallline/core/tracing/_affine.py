@@ -24,7 +24,7 @@ def has_constant_derivative(function: Callable[[Array], Array], x: ArrayLike) ->
 
     try:
         jaxpr, _ = trace_inlined(derivative, x, x)
-    except (NotImplementedError, TypeError, ValueError):
+    except NotImplementedError, TypeError, ValueError:
         return False
     used_variables, _ = find_used_variables(jaxpr)
     return jaxpr.invars[-1] not in used_variables

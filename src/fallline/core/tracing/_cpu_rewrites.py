@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Sequence
-from typing import ParamSpec, TypeVar, cast
+from typing import cast
 
 import jax
 import jax.extend.core as jex
@@ -23,18 +23,15 @@ from ._traversal import Atom, array_type
 
 __all__ = ["optimized_for_cpu"]
 
-_Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
 
-
-def optimized_for_cpu(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+def optimized_for_cpu[**Arguments, Result](function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
     """Decorate a JAX function that returns arrays, so that on a CPU its program gets these rewrites.
 
     Apply it outside of `grad` and `vmap`, which make new convolutions, and inside of `jit`.
     """
 
     @functools.wraps(function)
-    def wrapper(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
+    def wrapper(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         if jax.default_backend() != "cpu":
             return function(*args, **kwargs)
         closed, output_shapes = jax.make_jaxpr(lambda: function(*args, **kwargs), return_shape=True)()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import jax
 import jax.core
@@ -24,7 +24,6 @@ from .layout import count_scan_operands
 
 __all__ = ["OverflowFinder"]
 
-_Value = TypeVar("_Value")
 
 _MAX_INT32 = float(np.iinfo(np.int32).max)
 _UNBOUNDED = 2.0**64  # It is finite, so that its product with 0 is 0.
@@ -84,9 +83,9 @@ def _is_known(array: ArrayLike | None) -> bool:
     return array is not None
 
 
-def _list_conditional_programs(
-    eqn: jex.JaxprEqn, operands: list[_Value], *, carried: _Value
-) -> list[tuple[jex.ClosedJaxpr, list[_Value]]]:
+def _list_conditional_programs[Value](
+    eqn: jex.JaxprEqn, operands: list[Value], *, carried: Value
+) -> list[tuple[jex.ClosedJaxpr, list[Value]]]:
     """Return the branches of a `cond`, or the test and the body of a `while` loop, each with its inputs."""
     if eqn.primitive.name == "cond":
         return [(branch, operands[1:]) for branch in inner_programs(eqn)]

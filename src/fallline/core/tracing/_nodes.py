@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from typing import TypeAlias
 
 import jax.numpy as jnp
 import numpy as np
@@ -26,8 +25,8 @@ class NodeArray:
             raise Untranslatable("an interval rule has returned a number in the place of a node")
 
 
-Constant: TypeAlias = np.ndarray | Array
-Value: TypeAlias = NodeArray | Constant
+type Constant = np.ndarray | Array
+type Value = NodeArray | Constant
 
 
 def unsupported_operation_error(what: str) -> Untranslatable:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import jax
 import jax.core
@@ -22,8 +22,6 @@ from ._traversal import (
 from .primitives import PLAIN_CALLS
 
 __all__ = ["InlinedProgram", "Operation", "Step"]
-
-_Origin = TypeVar("_Origin")
 
 
 class Operation:
@@ -52,16 +50,16 @@ class Operation:
         return apply_equation(self._equation, operands)
 
 
-class Step(NamedTuple, Generic[_Origin]):
+class Step[Origin](NamedTuple):
     """An operation with the numbers of its `inputs` and `outputs`."""
 
     operation: Operation
     inputs: list[int]
     outputs: list[int]
-    origin: _Origin
+    origin: Origin
 
 
-class InlinedProgram(Interpreter[int], Generic[_Origin]):
+class InlinedProgram[Origin](Interpreter[int]):
     """A program as a flat list of `steps`, in which each value has a number.
 
     `arguments` and `results` are the numbers of its inputs and outputs; `types` and `constants` are indexed by number.
@@ -69,8 +67,8 @@ class InlinedProgram(Interpreter[int], Generic[_Origin]):
     enclosing call, and `top` is the origin of the whole program.
     """
 
-    def __init__(self, closed: jex.ClosedJaxpr, locate: Callable[[Operation, _Origin], _Origin], root_origin: _Origin):
-        self.steps: list[Step[_Origin]] = []
+    def __init__(self, closed: jex.ClosedJaxpr, locate: Callable[[Operation, Origin], Origin], root_origin: Origin):
+        self.steps: list[Step[Origin]] = []
         self.types: dict[int, jax.core.ShapedArray] = {}
         self.constants: dict[int, ArrayLike] = {}
         self._locate = locate

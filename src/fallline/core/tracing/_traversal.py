@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import abc
 from collections.abc import Container, Iterable, Sequence
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 import jax
 import jax.core
@@ -33,8 +33,6 @@ Atom = jex.Var | jex.Literal
 
 # These elementwise functions of JAX are smooth. Their branches only choose the most accurate formula.
 SPECIAL_FUNCTIONS = frozenset({"_betaln", "ndtr", "log_ndtr", "_ndtri"})
-
-_Value = TypeVar("_Value")
 
 
 def array_type(atom: Atom) -> jax.core.ShapedArray:
@@ -120,33 +118,33 @@ def find_used_variables(jaxpr: jex.Jaxpr) -> tuple[set[jex.Var], set[jex.Var]]:
     return needed, differentiated
 
 
-class Interpreter(abc.ABC, Generic[_Value]):
+class Interpreter[Value](abc.ABC):
     """Runs programs on values of its own kind. With `skips_unused`, only equations that the outputs need are run."""
 
     skips_unused = False
 
-    def constant(self, atom: Atom, value: ArrayLike) -> _Value:
+    def constant(self, atom: Atom, value: ArrayLike) -> Value:
         """The value of a literal or of a captured array."""
-        return cast(_Value, value)
+        return cast(Value, value)
 
     @abc.abstractmethod
-    def equation(self, eqn: jex.JaxprEqn, operands: list[_Value]) -> Sequence[_Value]:
+    def equation(self, eqn: jex.JaxprEqn, operands: list[Value]) -> Sequence[Value]:
         """The results of an equation."""
 
-    def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[_Value]) -> Sequence[_Value]:
+    def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[Value]) -> Sequence[Value]:
         """The results of a call. By default it is an equation like any other; `run` on its body inlines it."""
         return self.equation(eqn, operands)
 
-    def read(self, values: dict[jex.Var, _Value], atom: Atom) -> _Value:
+    def read(self, values: dict[jex.Var, Value], atom: Atom) -> Value:
         """The value of a variable or a literal."""
         return self.constant(atom, atom.val) if isinstance(atom, jex.Literal) else values[atom]
 
     def run(
         self,
         program: jex.ClosedJaxpr | jex.Jaxpr,
-        inputs: Iterable[_Value],
-        values: dict[jex.Var, _Value] | None = None,
-    ) -> list[_Value]:
+        inputs: Iterable[Value],
+        values: dict[jex.Var, Value] | None = None,
+    ) -> list[Value]:
         """Interpret a program on these inputs, equation by equation, and return the values of its outputs.
 
         A subclass defines what the values are, through `constant`, `equation` and `call`. If the dictionary `values` is

@@ -14,7 +14,6 @@ import contextvars
 import functools
 import itertools
 from collections.abc import Callable, Generator, Sequence
-from typing import ParamSpec, TypeVar
 
 import jax
 import jax.core
@@ -37,8 +36,6 @@ __all__ = [
     "widening",
 ]
 
-_Parameters = ParamSpec("_Parameters")
-_Result = TypeVar("_Result")
 
 _WIDE_DTYPES: dict[np.dtype, np.dtype] = {
     np.dtype(np.float32): np.dtype(np.float64),
@@ -74,11 +71,11 @@ def is_widening() -> bool:
     return _USER_SETTING.get() is not None
 
 
-def keep_user_precision(function: Callable[_Parameters, _Result]) -> Callable[_Parameters, _Result]:
+def keep_user_precision[**Parameters, Result](function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
     """Return a function that always runs with the precision that JAX has now, or inside `widening` had before it."""
     has_64_bits = _USER_SETTING.get() if is_widening() else jax.config.read("jax_enable_x64")
 
-    def call(*args: _Parameters.args, **kwargs: _Parameters.kwargs) -> _Result:
+    def call(*args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
         with _setting_precision(None, has_64_bits=bool(has_64_bits)):
             return function(*args, **kwargs)
 

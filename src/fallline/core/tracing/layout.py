@@ -81,7 +81,7 @@ def count_scan_operands(eqn: jex.JaxprEqn) -> tuple[int, int] | None:
         body_shapes = [aval.shape for aval in params["jaxpr"].in_avals]
         first_scanned = constant_count + carry_count
         scanned_shapes = [(params["length"], *shape) for shape in body_shapes[first_scanned:]]
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         return None
 
     if [array_type(atom).shape for atom in eqn.invars] != body_shapes[:first_scanned] + scanned_shapes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.core
@@ -18,8 +18,6 @@ from .primitives import CALL_PRIMITIVES, PLAIN_CALLS
 from .smoothness import list_inner_programs
 
 __all__ = ["Operation", "follow", "follow_marks"]
-
-_Mark = TypeVar("_Mark")
 
 
 class Operation(NamedTuple):
@@ -35,11 +33,11 @@ class Operation(NamedTuple):
     apply: Callable[[Sequence[ArrayLike]], list[Array]]
 
 
-Rule: TypeAlias = Callable[[Operation, list[Array], list[_Mark | None]], tuple[list[Array] | None, _Mark | None]]
+type Rule[_Mark] = Callable[[Operation, list[Array], list[_Mark | None]], tuple[list[Array] | None, _Mark | None]]
 """From an operation, its operands and their marks to its results (None to have them computed) and their mark."""
 
 
-def follow(network: Callable[[Array], Array], x: Array, mark: _Mark, rule: Rule[_Mark]) -> tuple[Array, Any]:
+def follow[Mark](network: Callable[[Array], Array], x: Array, mark: Mark, rule: Rule[Mark]) -> tuple[Array, Any]:
     """Evaluate a network at the input `x`, carry `mark` along the values that depend on `x`, and return (result, mark).
 
     `rule(operation, operands, marks)` is called for each operation with a marked operand. It returns the operation's
@@ -54,8 +52,8 @@ def follow(network: Callable[[Array], Array], x: Array, mark: _Mark, rule: Rule[
     last_weights_path: jax.tree_util.KeyPath = ()
 
     def apply_rule(
-        operation: Operation, operands: list[Array], marks: list[_Mark | None]
-    ) -> tuple[list[Array] | None, _Mark | None]:
+        operation: Operation, operands: list[Array], marks: list[Mark | None]
+    ) -> tuple[list[Array] | None, Mark | None]:
         """Call `rule`, and keep track of the last weights, the network's arrays with at least two axes."""
         nonlocal last_weights_path
         weights = [operand for operand in operands if id(operand) in path_by_id and getattr(operand, "ndim", 0) > 1]
@@ -93,13 +91,13 @@ def _add_location(error: InputError, path: jax.tree_util.KeyPath) -> None:
         error.args = (str(error).replace("; expected", f", at or after {name}; expected", 1),)
 
 
-def follow_marks(
+def follow_marks[Mark](
     closed: Any,
     args: Sequence[Array],
-    marks: Sequence[_Mark | None],
-    rule: Rule[_Mark],
+    marks: Sequence[Mark | None],
+    rule: Rule[Mark],
     calls: frozenset[str] = PLAIN_CALLS,
-) -> tuple[list[Array], list[_Mark | None]]:
+) -> tuple[list[Array], list[Mark | None]]:
     """Run a traced program with a mark or None for each argument, and a rule as in `follow`. Return results and marks.
 
     It enters the primitives in `calls`. By default a function with a custom derivative stays one equation, and so keeps
@@ -109,27 +107,27 @@ def follow_marks(
     return [value for value, _ in results], [mark for _, mark in results]
 
 
-_Marked: TypeAlias = tuple[Array, _Mark | None]
+type _Marked[_Mark] = tuple[Array, _Mark | None]
 
 
-class _MarkInterpreter(Interpreter[_Marked[_Mark]], Generic[_Mark]):
+class _MarkInterpreter[Mark](Interpreter[_Marked[Mark]]):
     """Runs a program on pairs of a value and its mark."""
 
-    def __init__(self, rule: Rule[_Mark], calls: frozenset[str]):
+    def __init__(self, rule: Rule[Mark], calls: frozenset[str]):
         self._rule = rule
         self._calls = calls
 
-    def constant(self, atom: Atom, value: ArrayLike) -> _Marked[_Mark]:
+    def constant(self, atom: Atom, value: ArrayLike) -> _Marked[Mark]:
         return cast(Array, value), None
 
-    def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[_Marked[_Mark]]) -> list[_Marked[_Mark]]:
+    def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[_Marked[Mark]]) -> list[_Marked[Mark]]:
         """Enter a call with a marked operand, unless its function is known to be smooth as a whole."""
         is_marked = [mark is not None for _, mark in operands]
         if any(is_marked) and eqn.primitive.name in self._calls and list_inner_programs(eqn, is_marked):
             return self.run(body, operands)
         return self.equation(eqn, operands)
 
-    def equation(self, eqn: jex.JaxprEqn, operands: list[_Marked[_Mark]]) -> list[_Marked[_Mark]]:
+    def equation(self, eqn: jex.JaxprEqn, operands: list[_Marked[Mark]]) -> list[_Marked[Mark]]:
         """Compute an equation, and ask the rule first if an operand has a mark."""
         values = [value for value, _ in operands]
         marks = [mark for _, mark in operands]

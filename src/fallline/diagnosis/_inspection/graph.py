@@ -9,14 +9,14 @@ import math
 import os
 import sysconfig
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import numpy as np
 
 if TYPE_CHECKING:
     from ...core.models.tensors import Tensor
 
-    AnyArray: TypeAlias = Tensor  # of PyTorch, JAX or NumPy
+    type AnyArray = Tensor  # of PyTorch, JAX or NumPy
 
 PredictionKind = Literal["logits", "log probabilities", "binary logits", "probabilities", "values"]
 

@@ -215,7 +215,7 @@ class Inspection:
         """
         try:
             self.record_signs(check())
-        except (DiagnosisInterrupted, InputError):
+        except DiagnosisInterrupted, InputError:
             raise
         except Exception as error:
             warnings.warn(f"diagnose could not check {name or 'a step'}: {summarize_error(error)}", stacklevel=2)

@@ -11,7 +11,7 @@ import sys
 import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from types import FrameType
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -46,10 +46,10 @@ _MIN_PARALLEL_COSINE = 0.98  # allows for rounding in bfloat16
 _MAX_NODES = 200_000  # a loop without a backward pass would otherwise fill the memory
 
 # An intercepted call may be one of any function of PyTorch, with any arguments.
-TorchFunction: TypeAlias = Callable[..., Any]
-Args: TypeAlias = tuple[Any, ...]
-Kwargs: TypeAlias = dict[str, Any]
-CallHandler: TypeAlias = Callable[[TorchFunction, Args, Kwargs], object]
+type TorchFunction = Callable[..., Any]
+type Args = tuple[Any, ...]
+type Kwargs = dict[str, Any]
+type CallHandler = Callable[[TorchFunction, Args, Kwargs], object]
 
 
 @functools.cache

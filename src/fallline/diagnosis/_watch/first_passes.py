@@ -57,7 +57,7 @@ def convert_args_to_keywords(call: ModelCall) -> ModelCall:
         return call
     try:
         signature = inspect.signature(unwrap_module(call.module).forward)
-    except (TypeError, ValueError):  # a scripted module has no signature
+    except TypeError, ValueError:  # a scripted module has no signature
         return call
 
     # If some positional argument has no usable name, as with `*args`, leave the call as it is.

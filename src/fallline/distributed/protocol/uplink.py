@@ -213,7 +213,7 @@ def _decode(codec: Codec | None, payloads: PyTree, x: PyTree) -> PyTree:
     for words, vector in zip(as_tensor(payloads), as_tensor(vectors), strict=True):
         try:
             device_codec.decode(words, vector)
-        except (IndexError, RuntimeError):  # A broken node may send indices out of range.
+        except IndexError, RuntimeError:  # A broken node may send indices out of range.
             vector.fill_(np.nan)
     return vectors.astype(arrays.real_dtype(x), copy=False)
 

@@ -104,7 +104,7 @@ def _count_array_bytes(shape: object, dtype_name: object) -> int | None:
 
     try:
         dtype = jnp.dtype(dtype_name)
-    except (TypeError, ValueError, Warning):  # NumPy warns about some old names.
+    except TypeError, ValueError, Warning:  # NumPy warns about some old names.
         return None
     is_numeric = jnp.issubdtype(dtype, jnp.number) or dtype == np.bool_
     if not is_numeric:

@@ -164,7 +164,7 @@ class GradientClipper:
             with recorded_warnings("There is a performance drop"):  # of an operation that `vmap` runs as a loop
                 differentiate = func.vmap(func.grad(self._scaled_loss), in_dims=(None, 0, None), randomness="different")
                 return differentiate(parameters, rows, scale)
-        except (InputError, RuntimeError):  # as for a branch on the data; a true error is raised again by the loop
+        except InputError, RuntimeError:  # as for a branch on the data; a true error is raised again by the loop
             self._can_vectorize = False
             return None
 

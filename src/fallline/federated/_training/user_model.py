@@ -53,7 +53,7 @@ class _JaxOrNumpyLoss:
         """Compute the loss of each row by tracing the loss. If JAX cannot trace it, call it on the host in float64."""
         try:
             return self.loss(x, batch)
-        except (TypeError, jax.errors.JAXIndexError):  # a true error in the function is raised again on the host
+        except TypeError, jax.errors.JAXIndexError:  # a true error in the function is raised again on the host
             pass
 
         # All arrays travel to the host as vectors of floats, and get their shapes and dtypes back there.

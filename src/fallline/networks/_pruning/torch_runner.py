@@ -72,7 +72,7 @@ class BatchRunner:
         try:
             with torch.set_grad_enabled(with_gradient), preserving_random_state(0):
                 return module(*args, **kwargs)
-        except (OSError, MemoryError, torch.OutOfMemoryError, InputError):
+        except OSError, MemoryError, torch.OutOfMemoryError, InputError:
             raise
         except Exception as error:
             got = f"a batch for which the model fails with {summarize_error(error)}"

@@ -419,7 +419,7 @@ def _is_removable(network: Network, groups: Sequence[UnitGroup]) -> bool:
     kept = {group: group.choose_units(generator.random(group.num_units), group.num_units * 3 // 4) for group in groups}
     try:
         output = network.make_output_function(remove_units(network, {}, kept))(0)
-    except (InputError, IndexError):  # the model's code relies on the number of units
+    except InputError, IndexError:  # the model's code relies on the number of units
         return False
     zeroed_arrays = {}
     for group, units in kept.items():

@@ -331,7 +331,7 @@ def _count_coordinates(source: Callable[..., npt.ArrayLike]) -> int:
     expected = "a function of the coordinates, such as lambda x, y: x * y"
     try:
         parameters = inspect.signature(source).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InputError("source", got=repr(source), expected=expected) from None
 
     # `*args` and `**kwargs` also have no default. They leave the number open, and are refused by their kind.

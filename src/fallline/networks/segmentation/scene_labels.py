@@ -136,7 +136,7 @@ def _as_integers(labels: npt.ArrayLike) -> Int[np.ndarray, ...]:
     error = InputError("labels", got=trees.describe_array(labels), expected=_EXPECTED_LABELS)
     try:
         numbers = np.asarray(detached(labels))
-    except (ValueError, TypeError):  # rows of different lengths, or no numbers
+    except ValueError, TypeError:  # rows of different lengths, or no numbers
         raise error from None
 
     # NaN fails the comparison.

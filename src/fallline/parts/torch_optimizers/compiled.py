@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Collection, Mapping
-from typing import TypeAlias
 
 import jax
 import optax
@@ -16,8 +15,8 @@ from jaxtyping import PyTree
 
 Factory = Callable[..., optax.GradientTransformation]
 
-TracedOptions: TypeAlias = dict[str, object]
-StaticOptions: TypeAlias = tuple[tuple[str, object], ...]  # pairs of a name and a value, which can be hashed
+type TracedOptions = dict[str, object]
+type StaticOptions = tuple[tuple[str, object], ...]  # pairs of a name and a value, which can be hashed
 
 # Whether a factory with these static options accepts tracers for the options with these names.
 _accepts_tracers: dict[tuple[Factory, StaticOptions, tuple[str, ...]], bool] = {}

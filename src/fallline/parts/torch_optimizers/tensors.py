@@ -6,7 +6,7 @@ import importlib
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 from ...core.errors import InputError
 from ...core.models.tensors import import_torch
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 torch = import_torch()
 
 # The dictionaries of `torch.optim.Optimizer`, whose values have a different type for each key.
-ParamGroup: TypeAlias = Mapping[str, Any]  # an entry of `param_groups`: the parameters and their options
-Options: TypeAlias = Mapping[str, Any]  # the options alone
-State: TypeAlias = dict[str, Any]  # an entry of `state`: the tensors and counters of one parameter
+type ParamGroup = Mapping[str, Any]  # an entry of `param_groups`: the parameters and their options
+type Options = Mapping[str, Any]  # the options alone
+type State = dict[str, Any]  # an entry of `state`: the tensors and counters of one parameter
 
-_Sharding: TypeAlias = "tuple[DeviceMesh, tuple[Placement, ...]]"
+type _Sharding = tuple[DeviceMesh, tuple[Placement, ...]]
 
 _DTENSOR_MODULE = "torch.distributed.tensor"
 

@@ -72,5 +72,5 @@ if __name__ == "__main__":
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # A console sends Ctrl-C to the workers too.
     try:
         _serve(Connection(_handle))
-    except (EOFError, ConnectionError):  # The caller is gone.
+    except EOFError, ConnectionError:  # The caller is gone.
         os._exit(1)

@@ -9,7 +9,7 @@ import pickle
 import threading
 import uuid
 from collections.abc import Callable
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from ...core.errors import summarize_error
 from ...core.models.tensors import import_torch
@@ -17,8 +17,6 @@ from .settings import Settings
 
 __all__ = ["Parcel", "Reply", "TaskDropped", "UnfitWorkers"]
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 _INTERPRETER_ID = uuid.uuid4().hex  # Processes on different machines may have the same pid.
 _unpacked = threading.local()  # The function of the latest parcel, with its `token`.
@@ -36,16 +34,16 @@ def _identify_process() -> tuple[str, int]:
     return _INTERPRETER_ID, os.getpid()
 
 
-class Parcel(Generic[_Item, _Result]):
+class Parcel[Item, Result]:
     """A `function(item, check_wanted)` with the caller's settings. It is pickled at most once, and only if it must be.
 
     The function may call `check_wanted()`, which raises `TaskDropped` once its result is no longer wanted. Threads of
     the caller's process share the function if it `is_thread_safe`, and otherwise get a copy each.
     """
 
-    def __init__(self, function: Callable[[_Item, Callable[[], None]], _Result], *, is_thread_safe: bool):
+    def __init__(self, function: Callable[[Item, Callable[[], None]], Result], *, is_thread_safe: bool):
         self.token = uuid.uuid4().hex
-        self._function: Callable[[_Item, Callable[[], None]], _Result] | None = function
+        self._function: Callable[[Item, Callable[[], None]], Result] | None = function
         self.is_thread_safe = is_thread_safe
         self._origin = _identify_process()
         self._settings = Settings.read()
@@ -66,7 +64,7 @@ class Parcel(Generic[_Item, _Result]):
     def __getstate__(self) -> dict[str, object]:
         return {**vars(self), "_pickled": self.pack(), "_function": None}
 
-    def run(self, item: _Item, check_wanted: Callable[[], None]) -> Reply[_Result]:
+    def run(self, item: Item, check_wanted: Callable[[], None]) -> Reply[Result]:
         """Call the function in a worker. No error is raised, since a pool may hang on one that it cannot unpickle."""
         try:
             check_wanted()
@@ -76,7 +74,7 @@ class Parcel(Generic[_Item, _Result]):
         except (Exception, SystemExit, TaskDropped) as error:
             return Reply(error=error)
 
-    def unpack(self) -> Callable[[_Item, Callable[[], None]], _Result]:
+    def unpack(self) -> Callable[[Item, Callable[[], None]], Result]:
         """Return the function for this thread. In another process, also give the user's modules the caller's state."""
         if self._function is not None and self.is_thread_safe:
             return self._function
@@ -100,11 +98,11 @@ class Parcel(Generic[_Item, _Result]):
         return function
 
 
-class Reply(Generic[_Result]):
+class Reply[Result]:
     """The `value` of a task, or its `error`. Pickling and unpickling it never fail."""
 
-    def __init__(self, value: _Result | None = None, error: BaseException | None = None):
-        self.value = cast(_Result, value)  # It is read only if there is no error.
+    def __init__(self, value: Result | None = None, error: BaseException | None = None):
+        self.value = cast(Result, value)  # It is read only if there is no error.
         self.error = error
         self._origin = _identify_process()
 

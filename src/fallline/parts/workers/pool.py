@@ -8,7 +8,7 @@ import functools
 import threading
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future
-from typing import Generic, Self, TypeAlias, TypeVar
+from typing import Self
 
 import numpy as np
 
@@ -19,10 +19,8 @@ from .user_map import submit_to_map
 
 __all__ = ["WorkerPool", "Workers", "check_workers", "count_workers", "submit_ahead", "wait_for"]
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
-Workers: TypeAlias = int | Callable[..., Iterable[object]]
+type Workers = int | Callable[..., Iterable[object]]
 """A number of processes, −1 for one on each core, or a function like `map`."""
 
 _POLL_SECONDS = 0.05  # between two checks of the user's limits while the caller waits for a worker
@@ -49,18 +47,18 @@ def count_workers(workers: int) -> int:
     return cpu_count()
 
 
-class WorkerPool(Generic[_Item, _Result]):
+class WorkerPool[Item, Result]:
     """Runs the tasks of a `parcel` on the user's `workers`. Use it in a `with` block, which no process outlives.
 
     The caller does the work itself unless the pool `is_available`. After a failed task it calls `note_failure` and
     repeats the task itself, so that an error of the user's function comes with its own traceback.
     """
 
-    def __init__(self, workers: Workers, parcel: Parcel[_Item, _Result]):
+    def __init__(self, workers: Workers, parcel: Parcel[Item, Result]):
         self._user_map = workers if callable(workers) else None
         self._num_processes = 0 if callable(workers) or not may_start_processes() else count_workers(workers)
         self._parcel = parcel
-        self._processes: Processes[_Item, _Result] | None = None
+        self._processes: Processes[Item, Result] | None = None
         self._startups: list[Future[object]] = []
         self._failures: list[BaseException] = []
 
@@ -117,7 +115,7 @@ class WorkerPool(Generic[_Item, _Result]):
             count = min(self._num_processes, num_tasks, count_workers(-1))  # More would only delay the first ones.
             self._startups = [self._processes.start_one() for _ in range(count)]
 
-    def submit(self, items: Iterable[_Item]) -> Generator[tuple[_Item, Future[Reply[_Result]]]]:
+    def submit(self, items: Iterable[Item]) -> Generator[tuple[Item, Future[Reply[Result]]]]:
         """Yield the items in order, each with the future of its reply. Closing this drops the remaining tasks.
 
         A user's `map` gets all items at once, and our processes take them as they need them. Call `start` first.
@@ -147,11 +145,11 @@ class WorkerPool(Generic[_Item, _Result]):
         self._startups = []
 
 
-def submit_ahead(
-    submit: Callable[[_Item], Future[_Result]], items: Iterable[_Item], num_workers: int
-) -> Generator[tuple[_Item, Future[_Result]]]:
+def submit_ahead[Item, Result](
+    submit: Callable[[Item], Future[Result]], items: Iterable[Item], num_workers: int
+) -> Generator[tuple[Item, Future[Result]]]:
     """Submit items ahead of the one that is awaited: enough to bridge a long task, but few to be dropped."""
-    pending = collections.deque[tuple[_Item, Future[_Result]]]()
+    pending = collections.deque[tuple[Item, Future[Result]]]()
     try:
         for item in items:
             pending.append((item, submit(item)))
@@ -164,7 +162,7 @@ def submit_ahead(
             future.cancel()
 
 
-def wait_for(future: Future[Reply[_Result]], check_limits: Callable[[], None]) -> Reply[_Result]:
+def wait_for[Result](future: Future[Reply[Result]], check_limits: Callable[[], None]) -> Reply[Result]:
     """Return a task's reply, which has the error if its worker was lost. `check_limits` may end the wait by raising."""
     while not concurrent.futures.wait([future], _POLL_SECONDS).done:
         check_limits()

@@ -18,14 +18,11 @@ import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from .parcel import Parcel, Reply, UnfitWorkers
 
 __all__ = ["Processes", "may_start_processes"]
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 _POLL_SECONDS = 0.01  # until a worker hears that its task was dropped
 
@@ -39,13 +36,13 @@ def may_start_processes() -> bool:
     return has_interpreter and not multiprocessing.current_process().daemon
 
 
-class Processes(Generic[_Item, _Result]):
+class Processes[Item, Result]:
     """At most `count` processes, each of which gets the `parcel` once. One starts only if a task finds all others busy.
 
     Each process is served by a thread of its own.
     """
 
-    def __init__(self, count: int, parcel: Parcel[_Item, _Result]):
+    def __init__(self, count: int, parcel: Parcel[Item, Result]):
         import threadpoolctl
 
         self._parcel = parcel
@@ -60,7 +57,7 @@ class Processes(Generic[_Item, _Result]):
         """Start a process ahead of its tasks. The future is done when it has loaded the parcel, or failed to."""
         return self._threads.submit(self._get_child)
 
-    def submit(self, item: _Item, is_dropped: threading.Event) -> Future[Reply[_Result]]:
+    def submit(self, item: Item, is_dropped: threading.Event) -> Future[Reply[Result]]:
         """Begin a task, which may end early once it `is_dropped`."""
         return self._threads.submit(self._run, item, is_dropped)
 
@@ -74,7 +71,7 @@ class Processes(Generic[_Item, _Result]):
         for child in self._children.values():
             child.release()
 
-    def _run(self, item: _Item, is_dropped: threading.Event) -> Reply[_Result]:
+    def _run(self, item: Item, is_dropped: threading.Event) -> Reply[Result]:
         child = self._get_child()
         child.send(pickle.dumps(item))
         return child.receive(is_dropped)

@@ -7,27 +7,23 @@ import threading
 import uuid
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future
-from typing import Generic, TypeVar
 
 from .parcel import Parcel, Reply, TaskDropped
 
 __all__ = ["submit_to_map"]
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
-
-def submit_to_map(
-    user_map: Callable[..., Iterable[object]], parcel: Parcel[_Item, _Result], items: Sequence[_Item]
-) -> Generator[tuple[_Item, Future[Reply[_Result]]]]:
+def submit_to_map[Item, Result](
+    user_map: Callable[..., Iterable[object]], parcel: Parcel[Item, Result], items: Sequence[Item]
+) -> Generator[tuple[Item, Future[Reply[Result]]]]:
     """Yield each item with its future. The `map` is read in a thread, so that the caller can watch its limits.
 
     Each result is read only on demand, since a lazy `map` would otherwise call the function beside the caller.
     """
     runner = _TaskRunner(parcel)
-    requests = queue.SimpleQueue[Future[Reply[_Result]] | None]()
+    requests = queue.SimpleQueue[Future[Reply[Result]] | None]()
 
-    def read_replies() -> Iterator[Reply[_Result]]:
+    def read_replies() -> Iterator[Reply[Result]]:
         for result in user_map(runner, [_Task(item) for item in items]):
             yield result if isinstance(result, Reply) else result.result()  # pyright: ignore[reportAttributeAccessIssue]
 
@@ -44,7 +40,7 @@ def submit_to_map(
     future = None
     try:
         for item in items:
-            future = Future[Reply[_Result]]()
+            future = Future[Reply[Result]]()
             requests.put(future)
             yield item, future
     finally:
@@ -57,27 +53,27 @@ def submit_to_map(
             reader.join()
 
 
-class _Task(Generic[_Item]):
+class _Task[Item]:
     """An item that equals no other. Dask would run equal calls only once, although they serve to measure noise."""
 
-    def __init__(self, item: _Item):
+    def __init__(self, item: Item):
         self.item = item
         self.token = uuid.uuid4().hex
 
 
-class _TaskRunner(Generic[_Item, _Result]):
+class _TaskRunner[Item, Result]:
     """The function that the `map` gets. Its calls in this process end when it is dropped."""
 
-    def __init__(self, parcel: Parcel[_Item, _Result]):
+    def __init__(self, parcel: Parcel[Item, Result]):
         self._parcel = parcel
         self._is_dropped = False
         self._num_running = 0
         self._condition = threading.Condition()
 
-    def __reduce__(self) -> tuple[type, tuple[Parcel[_Item, _Result]]]:
+    def __reduce__(self) -> tuple[type, tuple[Parcel[Item, Result]]]:
         return _TaskRunner, (self._parcel,)
 
-    def __call__(self, task: _Task[_Item]) -> Reply[_Result]:
+    def __call__(self, task: _Task[Item]) -> Reply[Result]:
         with self._condition:
             self._num_running += 1
         try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 import numpy as np
 from sklearn.utils.validation import check_random_state
@@ -25,7 +24,6 @@ __all__ = [
 ]
 
 Seed = int | np.random.RandomState | None
-_Model = TypeVar("_Model", FactorModel, MeanFieldModel)
 
 _MIN_RANK_GAIN = 0.995  # a doubled rank must lower the held-out error to this fraction to be worth its time
 MAX_RANK = 64  # a sweep costs the cube of the rank for each row; give `rank` for more
@@ -67,9 +65,9 @@ def _candidate_ranks(shape: tuple[int, int], min_rank: int, max_rank: int) -> It
     yield largest
 
 
-def best_factor_model(
-    fit: Callable[[int], _Model], held: KnownEntries, rank: int | None, max_rank: int = MAX_RANK, min_rank: int = 2
-) -> tuple[_Model, float]:
+def best_factor_model[Model: (FactorModel, MeanFieldModel)](
+    fit: Callable[[int], Model], held: KnownEntries, rank: int | None, max_rank: int = MAX_RANK, min_rank: int = 2
+) -> tuple[Model, float]:
     """Return the model `fit(rank)` and its root mean square error on the held-out entries `held`.
 
     The error is NaN if `held` is empty. Without a `rank`, the rank doubles as long as that clearly lowers the error.

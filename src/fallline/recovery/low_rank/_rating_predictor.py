@@ -274,7 +274,7 @@ def _convert_pairs(X: ArrayLike) -> pd.DataFrame:
     rows = as_numpy(X) if is_tensor(X) else X
     try:
         pairs = pd.DataFrame(rows if isinstance(rows, np.ndarray | pd.DataFrame) else list(rows))  # pyright: ignore
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InputError("X", got=type(X).__name__, expected=expected) from None
     if pairs.shape[1] != 2 or not len(pairs):
         raise InputError("X", got=f"a table of shape {pairs.shape}", expected=expected)

@@ -44,7 +44,7 @@ class TableTransformer(OneToOneFeatureMixin, TransformerMixin, BaseEstimator):
             nonnumeric_columns = [repr(name) for name, dtype in X.dtypes.items() if dtype.kind not in "biuf"]
             try:
                 numeric_input = X.astype(np.float64) if nonnumeric_columns else X
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 got = f"columns that may not be numbers ({join_first_names(nonnumeric_columns, MAX_NAMED)})"
                 raise InputError("X", got, expected="numbers: encode the others, or use a ColumnTransformer") from None
 

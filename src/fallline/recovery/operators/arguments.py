@@ -49,7 +49,7 @@ def as_plain(name: str, value: npt.ArrayLike, dtype: npt.DTypeLike | None = None
     """
     try:
         return np.asarray(detached(value), dtype)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise InputError(name, got=trees.describe_array(value), expected="an array of numbers") from None
 
 
