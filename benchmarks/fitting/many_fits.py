@@ -1,6 +1,6 @@
 """10,000 fits of 200 points with their errors and verdicts, beside a loop over `curve_fit`; and a million.
 
-NLSQ is measured too where it is installed, which needs Python 3.12. The recorded run is without it.
+NLSQ is measured too where it is installed. The recorded run is without it.
 Times are CPU seconds. The loops run over a sample of the data sets, and their times are scaled to all.
 """
 

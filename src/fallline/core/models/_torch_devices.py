@@ -31,10 +31,7 @@ def leave_gpu_memory_to_pytorch() -> None:
 def list_accelerators() -> list[device]:
     """List the devices of PyTorch's accelerator if the program has started it. This does not start CUDA."""
     torch = import_torch()
-    try:
-        accelerator = torch.accelerator.current_accelerator()
-    except RuntimeError:  # PyTorch 2.6 without an accelerator
-        return []
+    accelerator = torch.accelerator.current_accelerator()
     if accelerator is None:
         return []
     backend = torch.get_device_module(accelerator)

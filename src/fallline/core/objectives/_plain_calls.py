@@ -175,7 +175,7 @@ def may_change_when_traced(reachable: Sequence[object]) -> bool:
             continue
 
         for code in nested_code(item):
-            # Python 3.12 gives each generator an exception handler of its own, which is not the user's.
+            # Python gives each generator an exception handler of its own, which is not the user's.
             is_generator = bool(code.co_flags & inspect.CO_GENERATOR)
             if code.co_exceptiontable and not is_generator:
                 return True

@@ -179,7 +179,7 @@ def _trace_problem_with_data(
     problem = cast_problem(user_problem)
     check_data("problem", problem)
     if isinstance(problem, EmpiricalRisk):
-        # JAX 0.10 would reuse its float32 copy of an array that an earlier program has captured. A view has none.
+        # JAX would reuse its float32 copy of an array that an earlier program has captured. A view has none.
         problem = jax.tree.map(lambda leaf: leaf.view() if isinstance(leaf, np.ndarray) else leaf, problem)
     if type(problem) is FiniteSum:  # A subclass may define its own oracles, which tracing the loss would lose.
         return _trace_finite_sum(problem, x, rebuild, required_oracles)
@@ -411,7 +411,7 @@ def _warn_if_captured(fn: Callable[..., Any]) -> None:
 def _refresh_captured(fn: Callable[..., Any]) -> None:
     """Update JAX's cached 32-bit copies of the 64-bit NumPy arrays that `fn` captures.
 
-    The user may change a captured array in place between two calls. JAX 0.10 can then still use its old copy, because
+    The user may change a captured array in place between two calls. JAX can then still use its old copy, because
     compiled custom derivative rules keep that copy alive. This happens only in 32-bit mode, and only if `fn` uses
     `custom_jvp` or `custom_vjp`.
     """

@@ -54,7 +54,7 @@ _PARAMETERS_BY_GROUP = {
     "device_put": "devices srcs copy_semantics",
     "reshard": "dst_sharding concrete_mesh",
     "sharding_constraint": "sharding layout context_mesh unconstrained_dims",
-    "scan": "jaxpr length reverse unroll num_consts num_carry ft_in ft_out linear _split_transpose",
+    "scan": "jaxpr length reverse unroll ft_in ft_out linear _split_transpose",
     "cond": "branches branches_platforms",
     "jit": """jaxpr name inline keep_unused donated_invars in_shardings out_shardings in_layouts out_layouts ctx_mesh
         compiler_options_kvs""",

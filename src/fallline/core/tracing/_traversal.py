@@ -87,11 +87,8 @@ def uses_mutable_array(eqn: jex.JaxprEqn) -> bool:
 def apply_equation(eqn: jex.JaxprEqn, operands: Sequence[ArrayLike]) -> list[Array]:
     """Compute the results of an equation with JAX. The operands replace its literals too."""
     parameters = eqn.primitive.get_bind_params(eqn.params)
-    functions = ()
-    if isinstance(parameters, tuple):  # older versions return both
-        functions, parameters = parameters
     with eqn.ctx.manager:
-        results = eqn.primitive.bind(*functions, *operands, **parameters)
+        results = eqn.primitive.bind(*operands, **parameters)
     return list(results) if eqn.primitive.multiple_results else [results]
 
 

@@ -70,12 +70,8 @@ def count_scan_operands(eqn: jex.JaxprEqn) -> tuple[int, int] | None:
     """Return how many operands of a `scan` are constants and how many are carried, or None for an unknown layout."""
     params = eqn.params
     try:
-        if "num_consts" in params:
-            constant_count = params["num_consts"]
-            carry_count = params["num_carry"]
-        else:  # newer versions of JAX keep the three groups of operands in a tree
-            groups = params["ft_in"].update(eqn.invars).unpack()
-            constant_count, carry_count, _ = (len(list(group)) for group in groups)
+        groups = params["ft_in"].update(eqn.invars).unpack()
+        constant_count, carry_count, _ = (len(list(group)) for group in groups)
 
         # As a check, the remaining operands must be those of the body with one more axis.
         body_shapes = [aval.shape for aval in params["jaxpr"].in_avals]

@@ -369,7 +369,7 @@ def trace_to_program(fn: Callable[..., PyTree], *args: PyTree) -> tuple[Program,
 def mixes_precisions(program: Program, consts: Sequence[ArrayLike]) -> bool:
     """Tell whether JAX has traced a program with an array of the other precision, and so cannot run it.
 
-    JAX 0.10 keeps its conversion of a captured NumPy array while any program uses it, whatever `jax_enable_x64` is.
+    JAX keeps its conversion of a captured NumPy array while any program uses it, whatever `jax_enable_x64` is.
     """
     other_dtypes = ("float32", "int32") if jax.config.read("jax_enable_x64") else ("float64", "int64")
     if not any(isinstance(array, np.ndarray) and array.dtype.name in other_dtypes for array in consts):
