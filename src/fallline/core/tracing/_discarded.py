@@ -16,7 +16,6 @@ import numpy as np
 from jaxtyping import Array
 
 from ._steps import InlinedProgram, Step
-from ._traversal import as_closed
 from .primitives import COMPARISONS, NONSMOOTH_PRIMITIVES, name_set
 from .smoothness import call_name
 
@@ -41,8 +40,8 @@ OperandMasks = dict[tuple[int, int], Array]
 class _FlatSteps(InlinedProgram[None]):
     """A program with its plain calls and its masked calls inlined."""
 
-    def __init__(self, program: jex.ClosedJaxpr | jex.Jaxpr):
-        super().__init__(as_closed(program), locate=lambda *_: None, root_origin=None)
+    def __init__(self, program: jex.Jaxpr):
+        super().__init__(program, locate=lambda *_: None, root_origin=None)
 
     def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[int]) -> list[int]:
         return self.run(body, operands) if call_name(eqn) == MASKED_CALL else self.equation(eqn, operands)
@@ -54,7 +53,7 @@ class DiscardedEntries:
     With `for_derivatives`, an entry that is only compared counts as discarded, since no derivative passes through it.
     """
 
-    def __init__(self, program: jex.ClosedJaxpr | jex.Jaxpr, input_varies: Sequence[bool], *, for_derivatives: bool):
+    def __init__(self, program: jex.Jaxpr, input_varies: Sequence[bool], *, for_derivatives: bool):
         self._program = _FlatSteps(program)
         self._steps = self._program.steps
         self._varying = {number for number, varies in zip(self._program.arguments, input_varies, strict=True) if varies}

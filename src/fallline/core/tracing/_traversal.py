@@ -19,8 +19,6 @@ __all__ = [
     "Interpreter",
     "apply_equation",
     "array_type",
-    "as_closed",
-    "bare_jaxpr",
     "called_program",
     "calls_jax_function",
     "find_used_variables",
@@ -40,20 +38,10 @@ def array_type(atom: Atom) -> jax.core.ShapedArray:
     return cast(jax.core.ShapedArray, atom.aval)
 
 
-def as_closed(program: jex.ClosedJaxpr | jex.Jaxpr) -> jex.ClosedJaxpr:
-    """A program with its constants. Newer versions of JAX have one class for both, hence the order of the test."""
-    return program if isinstance(program, jex.ClosedJaxpr) else jex.ClosedJaxpr(program, ())
-
-
-def bare_jaxpr(program: jex.ClosedJaxpr | jex.Jaxpr) -> jex.Jaxpr:
-    """Return a program without the values of its constants."""
-    return program.jaxpr if isinstance(program, jex.ClosedJaxpr) else program
-
-
 def inner_programs(eqn: jex.JaxprEqn) -> list[jex.ClosedJaxpr]:
     """The programs among the parameters of an equation."""
     values = eqn.params.get("branches", ()) if eqn.primitive.name == "cond" else eqn.params.values()
-    return [as_closed(value) for value in values if isinstance(value, jex.ClosedJaxpr | jex.Jaxpr)]
+    return [value for value in values if isinstance(value, jex.Jaxpr)]
 
 
 def has_callbacks(program: jex.ClosedJaxpr) -> bool:
@@ -138,7 +126,7 @@ class Interpreter[Value](abc.ABC):
 
     def run(
         self,
-        program: jex.ClosedJaxpr | jex.Jaxpr,
+        program: jex.Jaxpr,
         inputs: Iterable[Value],
         values: dict[jex.Var, Value] | None = None,
     ) -> list[Value]:

@@ -8,8 +8,6 @@ from typing import NamedTuple
 import jax
 import jax.extend.core as jex
 
-from ._traversal import bare_jaxpr
-
 __all__ = ["WorkEstimate", "count_iterations", "estimate_equation", "estimate_work"]
 
 _WHILE_ITERATIONS = 30  # assumed for a `while` loop in set-up code, such as a power iteration
@@ -61,7 +59,7 @@ def estimate_equation(eqn: jex.JaxprEqn) -> WorkEstimate:
     # A partial write is a `dynamic_update_slice` or a scatter. Prefixes also match variants such as "scatter-add".
     is_partial_write = name.startswith(_PARTIAL_WRITES)
     parameters = jax.tree.leaves(list(eqn.params.values()))
-    inner_programs = [bare_jaxpr(value) for value in parameters if isinstance(value, jex.Jaxpr | jex.ClosedJaxpr)]
+    inner_programs = [value for value in parameters if isinstance(value, jex.Jaxpr)]
 
     # Ignore the inner program of a scatter, which only says how to combine two numbers.
     if inner_programs and not is_partial_write:

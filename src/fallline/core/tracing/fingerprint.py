@@ -125,7 +125,7 @@ class _ContentHasher:
 
     def _list_parts(self, value: object) -> tuple[object, ...]:
         """List the parts of an object that its hash covers."""
-        if isinstance(value, jex.ClosedJaxpr | jex.Jaxpr):
+        if isinstance(value, jex.Jaxpr):
             return (_ContentKeyBuilder().parameter_key(value),)
         if isinstance(value, list):
             return tuple(value)

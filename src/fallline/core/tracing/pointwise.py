@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 import jax.extend.core as jex
 import numpy as np
 
-from ._traversal import Atom, array_type, bare_jaxpr
+from ._traversal import Atom, array_type
 from .primitives import CALL_PRIMITIVES, name_set
 
 __all__ = ["has_same_arithmetic", "needs_32_bits", "treats_rows_independently"]
@@ -29,8 +29,8 @@ def _walk_equations(jaxpr: jex.Jaxpr) -> Iterator[jex.JaxprEqn]:
         for parameter in eqn.params.values():
             candidates = parameter if isinstance(parameter, tuple) else (parameter,)
             for candidate in candidates:
-                if isinstance(candidate, jex.ClosedJaxpr | jex.Jaxpr):
-                    yield from _walk_equations(bare_jaxpr(candidate))
+                if isinstance(candidate, jex.Jaxpr):
+                    yield from _walk_equations(candidate)
 
 
 def _list_shapes(atoms: Sequence[Atom]) -> list[tuple[int, ...]]:

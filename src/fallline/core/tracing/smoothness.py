@@ -21,7 +21,6 @@ from ._traversal import (
     Atom,
     Interpreter,
     array_type,
-    bare_jaxpr,
     calls_jax_function,
     find_used_variables,
     inner_programs,
@@ -48,7 +47,7 @@ _SUMS = ("reduce_sum", "add", "dot_general", "broadcast_in_dim", "reshape")  # t
 _NESTED = CALL_PRIMITIVES | {"cond", "scan", "while"}  # without their inner programs nothing is known of them
 
 
-def find_nonsmooth_primitives(jaxpr: jex.ClosedJaxpr | jex.Jaxpr, input_varies: list[bool]) -> list[str]:
+def find_nonsmooth_primitives(jaxpr: jex.Jaxpr, input_varies: list[bool]) -> list[str]:
     """Name the primitives that may make the program non-smooth as a function of its active inputs.
 
     **Arguments:** `jaxpr`; `input_varies[i]` says whether input `i` varies.
@@ -129,9 +128,9 @@ class KinkMap(Interpreter[bool]):
 
     skips_unused = True
 
-    def __init__(self, program: jex.ClosedJaxpr | jex.Jaxpr, input_varies: list[bool]):
+    def __init__(self, program: jex.Jaxpr, input_varies: list[bool]):
         self.program = program
-        self._jaxpr = bare_jaxpr(program)
+        self._jaxpr = program
         _, self.differentiated = find_used_variables(self._jaxpr)
         self.sites: dict[jex.JaxprEqn, KinkSite] = {}
         self.varies: dict[jex.Var, bool] = {}
