@@ -7,7 +7,7 @@ set -euo pipefail
 checkout=$(dirname "$(dirname "$(realpath "$0")")")
 folder=${FALLLINE_WINE:-$checkout/.venv/windows}
 python=$folder/python
-version=3.11  # later ones query WMI, which crashes Wine 8
+version=$(<"$checkout/.python-version")
 
 PATH=$checkout/.venv/bin:$PATH
 for program in wine micromamba uv; do
@@ -23,6 +23,8 @@ if [ ! -e "$folder/ready" ]; then
     micromamba create --yes --quiet --prefix "$python" --platform win-64 \
         --override-channels --channel conda-forge "python=$version"
     rm -rf "${python:?}/lib"  # a folder for Linux, which would hide Lib
+    # WMI and CopyFile2 crash Wine 8. Python does without them where they are missing.
+    echo 'import _winapi, sys; del _winapi.CopyFile2; sys.modules["_wmi"] = None' > "$python/Lib/sitecustomize.py"
     wine winecfg -v win10
     touch "$folder/ready"
 fi
