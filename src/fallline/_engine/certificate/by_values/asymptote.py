@@ -111,9 +111,10 @@ def find_asymptote(
             return _report_asymptote(ray, noise, finding)
 
     noise += _FLOOR_ERROR * abs(value)
+    limit = None  # Bounds can bend a level floor inward at once. Its limit then serves the floors that avoid them.
     for floor in list_valley_floors(problem, x, value, measurements, model):
         ray = _Ray(moves, value, floor)
-        limit = _follow_outward(ray, noise)
+        limit = _follow_outward(ray, noise) or (limit and limit._replace(factor=1.0))
         if limit is not None and _approaches_gradually(ray, limit):
             return _report_asymptote(ray, noise, finding)
     return None

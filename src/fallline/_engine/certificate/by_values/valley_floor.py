@@ -56,21 +56,21 @@ def list_valley_floors(
     if hessian is None or not np.isfinite(hessian).all():
         return
 
-    may_move = (problem.lower < x) & (x < problem.upper)
-    for _ in range(_MAX_SPLITS):
-        # A variable without effect has rounding errors for its curvature, which a unit diagonal may magnify too much.
-        split = _split_point(x, 0, hessian, may_move) or _split_point(x, abs(value), hessian, may_move)
-        if split is None:
-            return
-        is_stopped = may_move & np.isfinite(np.where(split.null_part > 0, problem.upper, problem.lower))
-        if not is_stopped.any():
-            if (floor := _correct_direction(problem, x, value, split)) is not None:
-                yield floor
-            inner_point = x - _FREE_INWARD_FRACTION * split.null_part
-            is_stopped = may_move & ((inner_point < problem.lower) | (inner_point > problem.upper))
-        if not is_stopped.any():
-            return
-        may_move &= ~is_stopped
+    # A variable without effect has rounding errors for its curvature, which a unit diagonal may magnify too much.
+    for min_rise in (0, abs(value)):
+        may_move = (problem.lower < x) & (x < problem.upper)
+        for _ in range(_MAX_SPLITS):
+            if (split := _split_point(x, min_rise, hessian, may_move)) is None:
+                break
+            is_stopped = may_move & np.isfinite(np.where(split.null_part > 0, problem.upper, problem.lower))
+            if not is_stopped.any():
+                if (floor := _correct_direction(problem, x, value, split)) is not None:
+                    yield floor
+                inner_point = x - _FREE_INWARD_FRACTION * split.null_part
+                is_stopped = may_move & ((inner_point < problem.lower) | (inner_point > problem.upper))
+            if not is_stopped.any():
+                break
+            may_move &= ~is_stopped
 
 
 def _find_dense_hessian(measurements: Measurements, model: ActiveSetModel | None) -> np.ndarray | None:
@@ -121,9 +121,9 @@ def _correct_direction(problem: HostProblem, x: np.ndarray, value: float, split:
     # Errors of the Hessian tilt the direction. Newton's steps in the curved directions lead back to the floor.
     for _ in range(_CORRECTIONS):
         gradient = problem.objective.gradient(problem.clip_to_bounds(x + _FAR_DISTANCE * direction))
-        direction = direction - split.pseudo_inverse @ gradient / _FAR_DISTANCE
-        if not np.isfinite(direction).all():
-            return None
+        corrected = direction - split.pseudo_inverse @ gradient / _FAR_DISTANCE
+        if np.isfinite(corrected).all() and rise_at(_FAR_DISTANCE * corrected) <= _MAX_RISE_RATIO * inward_rise:
+            direction = corrected
 
     # A ray that just misses the origin leaves a symmetry of scale gradually too, but only close to the origin.
     early_rise = rise_at((_REMAINING_FRACTION - 1) * direction)
