@@ -224,18 +224,16 @@ def _radius_at_negative_curvature(current: Iterate, model: Model) -> Array:
     flow_length = xp.linalg.norm(flow_step)
     flow_decrease = flow_step @ model.gradient_coordinates
 
-    # Near a saddle the flow is too slow to leave it: the flow step has hardly any component along the first
-    # eigenvector, or hardly lowers the value. Then use the first eigenvector as the step instead.
-    moves_along_first_eigenvector = xp.abs(flow_step[0]) > _MIN_UNSTABLE_PART * flow_length
-    follows_flow = moves_along_first_eigenvector & (flow_decrease > _MIN_FLOW_GAIN * xp.abs(current.value))
+    # A flow step is shortened only if it exceeds the limit on a variable's move. The first eigenvector reaches it.
+    flow_radius = flow_length / xp.maximum(step_length_excess(current.x, model.to_step(flow_step)), 1)
     first_eigenvector = xp.eye(1, current.x.size, dtype=current.x.dtype)[0]
-    step = backend.select(follows_flow, flow_step, first_eigenvector)
+    eigenvector_radius = 1 / step_length_excess(current.x, model.to_step(first_eigenvector))
 
-    # Convert the step to the variables x, and find the ratio by which it exceeds the limit on each variable's move. A
-    # flow step is shortened only if it exceeds the limit. The eigenvector is scaled to reach the limit exactly.
-    excess_ratio = step_length_excess(current.x, model.to_step(step))
-    flow_radius = flow_length / xp.maximum(excess_ratio, 1)
-    eigenvector_radius = 1 / excess_ratio
+    # Near a saddle the flow is too slow to leave it: it has hardly any component along that eigenvector, or hardly
+    # lowers the value. But the eigenvector of a variable without effect is so short that it would stall the others.
+    is_unstable = xp.abs(flow_step[0]) > _MIN_UNSTABLE_PART * flow_length
+    would_stall = eigenvector_radius < _MIN_FLOW_GAIN * flow_radius
+    follows_flow = (is_unstable | would_stall) & (flow_decrease > _MIN_FLOW_GAIN * xp.abs(current.value))
     return backend.select(follows_flow, flow_radius, eigenvector_radius)
 
 
