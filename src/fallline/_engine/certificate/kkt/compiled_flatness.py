@@ -188,8 +188,9 @@ class _EndOfRun:
 
         # In the rounding errors of a large offset, no probe can show whether a term was switched off for a reason.
         is_noisy = self.oracle.machine_epsilon * jnp.sqrt(self.terms * jnp.abs(state.value)) > self.negligible
-        is_faint = (growths > MIN_GROWTH) & (self.curvatures * x**2 < self.oracle.machine_epsilon * self.terms)
-        is_undecided = is_noisy & self.is_singular & (jnp.sum(is_faint) > 1)
+        faint_growths = growths * (self.curvatures * x**2 < self.oracle.machine_epsilon * self.terms)
+        has_faint_term = (faint_growths.max() > MIN_GROWTH) & (jnp.sum(faint_growths > MIN_FLOAT32_GROWTH) > 1)
+        is_undecided = is_noisy & self.is_singular & has_faint_term
         return do_huge_terms_cancel | keeps_falling | is_undecided | _holds_for_any(is_no_symmetry, 1 * has_grown.any())
 
     def is_on_joint_asymptote(self) -> Array:
