@@ -91,16 +91,26 @@ def test_the_advice_for_a_far_origin(name, formula, shifted, parameter, expected
     assert found["standard error"] == pytest.approx(expected[1], rel=0.05)
 
 
-@pytest.mark.parametrize(
-    ("name", "formula", "parameter", "value", "error"),
-    [("years.csv", "a*exp(b*year)", "b", 0.1975, 0.0012), ("unix_time.csv", "a*t^2+b*t+c", "a", 9.972e-6, 0.025e-6)],
-)
-def test_a_far_origin_as_it_is(name, formula, parameter, value, error, run):
-    result = run("fit", CASES / name, formula, "--json")
-    found = result.json["parameters"][parameter]
+def test_a_far_origin_as_it_is(run):
+    result = run("fit", CASES / "years.csv", "a*exp(b*year)", "--json")
+    found = result.json["parameters"]["b"]
     assert result.code == 0 and "global minimum" not in result.out
-    assert found["value"] == pytest.approx(value, abs=0.3 * error)
-    assert found["standard error"] == pytest.approx(error, rel=0.1)
+    assert found["value"] == pytest.approx(0.1975, abs=0.3 * 0.0012)
+    assert found["standard error"] == pytest.approx(0.0012, rel=0.1)
+
+
+def test_a_formula_that_rounds_as_much_as_the_noise_fits_no_worse_than_the_exact_solution(run):
+    t, y = np.loadtxt(CASES / "unix_time.csv", delimiter=",", skiprows=1, unpack=True)
+    exact = np.polynomial.Polynomial.fit(t, y, 2).convert().coef[::-1]
+
+    def sum_of_squares(a, b, c):
+        return np.sum((a * t**2 + b * t + c - y) ** 2)
+
+    result = run("fit", CASES / "unix_time.csv", "a*t^2+b*t+c", "--json")
+    found = result.json["parameters"]
+    assert result.code == 0 and "global minimum" not in result.out and "rounding errors" in result.out
+    assert sum_of_squares(*(found[name]["value"] for name in "abc")) <= sum_of_squares(*exact)
+    assert found["a"]["standard error"] == pytest.approx(0.025e-6, rel=0.1)
 
 
 def test_standard_errors_pass_through_the_left_side(run, folder):
