@@ -32,7 +32,7 @@ def python(*args: str, environment: dict[str, str] | None = None) -> subprocess.
     return subprocess.run([sys.executable, *args], env=environment, capture_output=True, text=True, timeout=300)
 
 
-README_SAYS = ("chains reached 0.99879", "local minimum", "PSGD, lr 0.01   0.016", "AdamW, lr 0.03  0.019")
+README_SAYS = ("chains reached 0.99879", "local minimum", "PSGD, lr 0.01   0.015", "AdamW, lr 0.03  0.019")
 WITH_CODE = [
     pytest.param(path, id=path.name, marks=pytest.mark.slow if path.name == "README.md" else pytest.mark.release)
     for path in DOCUMENTS
