@@ -1,5 +1,6 @@
 """A copy of a PyTorch module computes with its own weights, whatever functions the module holds."""
 
+import collections
 import functools
 import inspect
 import pickle
@@ -49,6 +50,19 @@ def capture_in_hook(module):
     module.register_forward_hook(lambda _, args, output: output + module[2].bias)
 
 
+def capture_in_partial(module):
+    def chain(first, x, last):
+        return first(x)[:, :3] + last(x.repeat(1, 2))
+
+    module.forward = functools.partial(chain, lambda x: module[0](x), last=lambda x: module[2](x))
+
+
+def capture_in_containers(module):
+    Stage = collections.namedtuple("Stage", "apply")
+    module.stages = [Stage(lambda x: module[0](x)), ({"last": lambda x: module[2](x)},)]
+    module.forward = lambda x: module.stages[1][0]["last"](x.repeat(1, 2)) + module.stages[0].apply(x)[:, :3]
+
+
 @pytest.mark.parametrize(
     "change",
     [
@@ -59,6 +73,8 @@ def capture_in_hook(module):
         capture_as_default,
         capture_as_global,
         capture_in_hook,
+        capture_in_partial,
+        capture_in_containers,
     ],
 )
 def test_a_copy_computes_with_its_own_weights(change):

@@ -11,6 +11,7 @@ import copy
 import functools
 import inspect
 import itertools
+import operator
 import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import cast
@@ -45,10 +46,11 @@ def copy_module(module: Module, replacements: Mapping[int, object] = {}, argumen
 
     # Stage 1: make blank copies of the functions, which have the code but no captured variables yet.
     function_copies_by_id = {key: _make_blank_function(function) for key, function in original_functions_by_id.items()}
-    memo.update(function_copies_by_id)
 
     def copy_if_linked_to_module(value: object) -> object:
-        return copy.deepcopy(value, memo) if references.leads_to_module(value) else value
+        if not references.leads_to_module(value):
+            return value
+        return _substitute(copy.deepcopy(value, memo), function_copies_by_id)
 
     try:
         with intercept_torch_calls(_detach_before_copying):
@@ -60,6 +62,12 @@ def copy_module(module: Module, replacements: Mapping[int, object] = {}, argumen
     except (TypeError, RuntimeError, copy.Error) as error:
         got = f"a module whose copy fails with {summarize_error(error)}"
         raise InputError(argument, got, expected="one that `copy.deepcopy` can copy") from error
+
+    # `deepcopy` does not look functions up in its memo, so the objects that it has made still hold the original ones.
+    if function_copies_by_id:
+        for key, copied in memo.items():
+            if key not in replacements and key not in (id(memo), id(copied)):  # Those entries are the originals.
+                _substitute_inside(copied, function_copies_by_id)
 
     for parameter in module_copy.parameters():
         if not parameter.is_leaf:  # TorchScript leaves its copies in the original's graph.
@@ -87,6 +95,31 @@ def _detach_before_copying(function: Callable, args: tuple, kwargs: dict) -> obj
     if getattr(function, "__name__", "") == "__deepcopy__" and not args[0].is_leaf:
         return args[0].detach().clone()
     return function(*args, **kwargs)
+
+
+def _substitute(value: object, substitutes_by_id: Mapping[int, object]) -> object:
+    """Return the substitute of a value, or the value if it has none. A tuple is rebuilt if an entry has one."""
+    if not isinstance(value, tuple):
+        return substitutes_by_id.get(id(value), value)
+    entries = [_substitute(entry, substitutes_by_id) for entry in value]
+    is_unchanged = all(map(operator.is_, entries, value))
+    return value if is_unchanged else tuple.__new__(type(value), entries)
+
+
+def _substitute_inside(holder: object, substitutes_by_id: Mapping[int, object]) -> None:
+    """Substitute, in place, the attributes of an object and the entries of a list, dictionary or partial application."""
+    if isinstance(holder, list):
+        holder[:] = [_substitute(entry, substitutes_by_id) for entry in holder]
+    elif isinstance(holder, functools.partial):
+        function_and_args = cast(tuple, _substitute((holder.func, holder.args), substitutes_by_id))
+        holder.__setstate__((*function_and_args, holder.keywords, vars(holder)))  # pyright: ignore[reportAttributeAccessIssue]
+
+    for table in (holder, getattr(holder, "__dict__", None)):
+        if isinstance(table, dict):
+            for name, value in list(table.items()):
+                substitute = _substitute(value, substitutes_by_id)
+                if substitute is not value:
+                    table[name] = substitute
 
 
 def _unwrap_compiled_forwards(module: Module, duplicate: Module, function_copies: Mapping[int, object]) -> None:
