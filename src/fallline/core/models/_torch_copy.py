@@ -107,7 +107,7 @@ def _substitute(value: object, substitutes_by_id: Mapping[int, object]) -> objec
 
 
 def _substitute_inside(holder: object, substitutes_by_id: Mapping[int, object]) -> None:
-    """Substitute, in place, the attributes of an object and the entries of a list, dictionary or partial application."""
+    """Substitute, in place, the attributes of an object and the entries of a list, dictionary or `partial`."""
     if isinstance(holder, list):
         holder[:] = [_substitute(entry, substitutes_by_id) for entry in holder]
     elif isinstance(holder, functools.partial):
