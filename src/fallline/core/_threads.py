@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
 import sys
 import threading
@@ -45,6 +46,7 @@ def shared_by_threads(change: Callable[[], _Context]) -> Callable[[], contextlib
     lock = threading.RLock()
     undo = contextlib.ExitStack()
     blocks = set[object]()
+    variables = contextvars.Context()  # A context variable must be reset where it was set, whichever thread ends last.
 
     @contextlib.contextmanager
     def share() -> Generator[None]:
@@ -54,13 +56,13 @@ def shared_by_threads(change: Callable[[], _Context]) -> Callable[[], contextlib
             with lock:
                 blocks.discard(block)
                 if not blocks:
-                    undo.close()
+                    variables.run(undo.close)
 
         with restoring(leave):
             with lock:
                 blocks.add(block)
                 if len(blocks) == 1:
-                    undo.enter_context(change())
+                    variables.run(lambda: undo.enter_context(change()))
             yield
 
     return share
