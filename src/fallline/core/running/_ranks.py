@@ -32,7 +32,8 @@ class RankTeam(ProcessTeam):
         # NCCL and its like take only tensors on the accelerator.
         backend = self._torch.distributed.get_backend(group)
         takes_host_tensors = "gloo" in backend or "mpi" in backend
-        self._device = "cpu" if takes_host_tensors else self._torch.accelerator.current_accelerator() or "cpu"
+        accelerator = None if takes_host_tensors else self._torch.accelerator.current_accelerator(check_available=True)
+        self._device = accelerator or "cpu"
 
     @property
     def index(self) -> int:
