@@ -158,7 +158,9 @@ def test_process_groups_and_shards():
 
     torch.distributed.init_process_group("fake", rank=0, world_size=2, store=FakeStore())
     try:
-        assert private.count_process_groups() == 1
+        with private.numbering_process_group(77):
+            assert torch.distributed.new_group([0]).group_name == "77"
+        assert torch.distributed.new_group([0]).group_name == "1"
         sharded = fsdp.fully_shard(nn.Linear(2, 2), mesh=init_device_mesh("cpu", (2,)))
         flattened = fsdp.FullyShardedDataParallel(nn.Linear(2, 2), device_id=torch.device("cpu"))
         assert sharded in private.list_fully_sharded_modules()

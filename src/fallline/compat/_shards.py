@@ -8,6 +8,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import math
+import secrets
 import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from jaxtyping import PyTree
 
 from ..core.errors import InputError
-from ..core.models._torch_private import count_process_groups, is_flattened_by_fsdp, list_fully_sharded_modules
+from ..core.models._torch_private import is_flattened_by_fsdp, list_fully_sharded_modules, numbering_process_group
 from ..core.models.tensors import import_torch
 
 if TYPE_CHECKING:
@@ -27,12 +28,12 @@ _T = TypeVar("_T")
 
 
 class _Member(NamedTuple):
-    """What a process tells the others: its global rank, its shard's position and size, and how many groups it is in."""
+    """What a process tells the others: its global rank, its shard's position and size, and a number for a new group."""
 
     rank: int
     position: tuple[int, ...]
     size: int
-    group_count: int
+    group_number: int
 
 
 class ParameterPart:
@@ -131,7 +132,7 @@ class ParameterPart:
             rank=distributed.get_rank(),
             position=tuple(self.shard_coordinates),
             size=len(self.read_vector()),
-            group_count=count_process_groups(),  # needed only by `_make_group_without_outsiders`
+            group_number=secrets.randbits(63),  # Unlike a seeded number, it names no earlier group.
         )
         all_processes = self.gather_objects(this_process, group)
         ranks_by_position = _group_by_position(all_processes)
@@ -320,11 +321,9 @@ def _find_sharded_modules(parameters: list[Tensor]) -> list[FSDPModule]:
 def _make_group_without_outsiders(members: list[_Member]) -> ProcessGroup:
     """Make a process group without the help of the processes outside it.
 
-    PyTorch names such a group by the number of groups that the caller is in, and members with different names wait for
-    each other forever. So each first makes groups of itself alone, until all are in equally many.
+    PyTorch names a group by the number of groups that the caller has made, and members with different names wait for
+    each other forever. So the members use a common number. Their counts stay as they were, since those must still
+    agree with the outsiders' when the whole job makes its next group.
     """
-    distributed = import_torch().distributed
-    max_group_count = max(member.group_count for member in members)
-    for _ in range(max_group_count - count_process_groups()):
-        distributed.new_group([distributed.get_rank()], use_local_synchronization=True)
-    return distributed.new_group([member.rank for member in members], use_local_synchronization=True)
+    with numbering_process_group(members[0].group_number):
+        return import_torch().distributed.new_group([member.rank for member in members], use_local_synchronization=True)

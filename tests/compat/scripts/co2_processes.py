@@ -196,17 +196,25 @@ def beside_another_group(rank, mesh):
 
 
 def on_a_part_of_the_world(rank):
-    """The same for two workers that are only four of five processes."""
+    """The same for two workers that are only four of five processes. All five can still make a group afterward."""
     training = distributed.new_group([0, 1, 2, 3])
     workers = [distributed.new_group(ranks) for ranks in ([0, 1], [2, 3])]
     distributed.new_group([0, 1])
-    if rank == 4:
-        return None
-    torch.manual_seed(rank)
-    model = nn.Linear(4, 1)
-    inner = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, workers[rank // 2], lr=0.1)
-    ddp.CO2(inner, group=training).finish()
-    return weights(model)
+
+    def start():
+        if rank == 4:
+            return None
+        torch.manual_seed(rank)
+        model = nn.Linear(4, 1)
+        inner = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, workers[rank // 2], lr=0.1)
+        ddp.CO2(inner, group=training).finish()
+        return weights(model)
+
+    first_weights = start()
+    assert start() == first_weights
+    distributed.barrier(distributed.new_group())
+    distributed.new_group([0, 1], use_local_synchronization=True)  # Only these two count it.
+    return start()
 
 
 def on_two_processes(rank):

@@ -6,12 +6,14 @@ PyTorch documents them.
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import sys
 import types
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
+from .._threads import restoring
 from .tensors import Module, Tensor, import_torch
 
 if TYPE_CHECKING:
@@ -171,7 +173,7 @@ def set_function_modes(modes: Iterable[TorchFunctionMode]) -> None:
 
 
 def is_traced_or_transformed() -> bool:
-    """Whether this call is inside `torch.jit.trace` or a transformation of `torch.func`."""
+    """Whether this call is traced, as by TensorBoard's `add_graph`, or inside a transformation of `torch.func`."""
     bindings = import_torch()._C
     return bindings._is_tracing() or bindings._are_functorch_transforms_active()
 
@@ -234,6 +236,9 @@ def list_fully_sharded_modules() -> list[Module]:
     return [module for module in registry if isinstance(module, fsdp.FSDPModule)]
 
 
-def count_process_groups() -> int:
-    """Count the process groups that this process belongs to."""
-    return len(import_torch().distributed.distributed_c10d._world.pg_names)
+def numbering_process_group(number: int) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which a new process group is named by this number, and is left out of PyTorch's count."""
+    world = import_torch().distributed.distributed_c10d._world
+    count = world.group_count
+    world.group_count = number
+    return restoring(lambda: setattr(world, "group_count", count))
