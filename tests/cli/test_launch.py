@@ -247,6 +247,18 @@ def test_a_port_that_is_taken_is_named(tmp_path, capsys):
     assert f"fallline: port {port} is taken; " in capsys.readouterr().err
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("exception", "expected"),
+    [("UNKNOWN: Failed to start RPC server", "port 41251 is taken; "), ("later", "last message: RuntimeError: later")],
+)
+def test_a_taken_port_is_named_before_a_long_traceback_if_it_is_the_cause(tmp_path, capsys, exception, expected):
+    log = "No address added out of total 1 resolved for '[::]:41251'" + 50 * "\n  a line of a traceback"
+    text = f"import sys\nprint({log!r}, file=sys.stderr)\nraise RuntimeError({exception!r})\n"
+    assert main(["launch", "1", str(script(tmp_path, text))])
+    assert expected in capsys.readouterr().err
+
+
 @pytest.mark.extended
 @pytest.mark.slow
 def test_a_reader_that_goes_away_ends_the_run(tmp_path):

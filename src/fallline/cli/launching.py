@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-import re
 import signal
 import socket
 import sys
@@ -26,7 +25,7 @@ _CHECK_SECONDS = 0.5  # between two checks of what the processes do
 _MAX_SECONDS_PER_CHECK = 2 * _CHECK_SECONDS  # a longer gap may mean that the launcher itself was suspended
 _IDLE_SECONDS = 2.0  # without work after which a process may be waiting for another one
 _MAX_TEMPORARY_PATH = 70  # characters; the whole path of a socket can have only about 100
-_PORT_IN_USE = re.compile(r"No address added out of total \d+ resolved for '\S*:(\d+)'")  # JAX's error message
+_SERVER_FAILURE = "Failed to start RPC server"  # JAX's exception for a port in use, unless it crashes instead
 
 
 @app.command
@@ -297,15 +296,16 @@ class _LaunchSupervisor:
         """
         if failure.rank is None:
             return failure.message
-        error_lines = self.processes.last_error_lines[failure.rank]
-        port_in_use = _PORT_IN_USE.search("\n".join(error_lines))
-        if port_in_use:
-            advice = "choose another one in the script's call of jax.distributed.initialize"
-            return f"port {port_in_use[1]} is taken; {advice}"
-
         end = self.processes.script_exits.get(failure.rank)
-        if end and end.error_message:
-            return f"{failure.message}; its last message: {end.error_message}"
+        exception = end.error_message if end else ""
+        port = self.processes.taken_ports.get(failure.rank)
+        if port and (not exception or _SERVER_FAILURE in exception):
+            advice = "choose another one in the script's call of jax.distributed.initialize"
+            return f"port {port} is taken; {advice}"
+
+        if exception:
+            return f"{failure.message}; its last message: {exception}"
+        error_lines = self.processes.last_error_lines[failure.rank]
         if error_lines:
             return f"{failure.message}; its last message: {error_lines[-1]}"
         return failure.message

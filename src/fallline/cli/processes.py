@@ -32,6 +32,8 @@ _MAX_KEPT_LINE_LENGTH = 500
 
 # JAX's error messages where another process is gone.
 _LOST_PEER_PATTERN = re.compile(r"\bgloo\b|coordination ?service|distributed service", re.IGNORECASE)
+# Only JAX's log names a port that is in use, and a long traceback may follow.
+_PORT_IN_USE = re.compile(r"No address added out of total \d+ resolved for '\S*:(\d+)'")
 # Runs until the launcher has ended, in whatever way, and then kills all processes of the run that are left.
 _CLEAN_UP_SCRIPT = 'while read -r group; do set -- "$@" "-$group"; done; kill -s KILL -- "$@"; rm -rf "$0"'
 
@@ -63,6 +65,7 @@ class Processes:
         self.exited_ranks: set[int] = set()  # the ranks whose process has exited
         self.answering_ranks: set[int] = set()  # the ranks that replied to the last `request_locations`
         self.last_error_lines = [deque[str](maxlen=_KEPT_ERROR_LINES) for _ in range(count)]  # of stderr
+        self.taken_ports: dict[int, str] = {}  # by the rank that could not listen there
         self.is_output_closed = False  # whether the program that read our output has ended
         self._is_over = False
 
@@ -206,6 +209,8 @@ class Processes:
         for line in self._read_lines(self._children[rank].stderr):
             if line.strip():
                 self.last_error_lines[rank].append(line.strip()[:_MAX_KEPT_LINE_LENGTH])
+            if port_in_use := _PORT_IN_USE.search(line):
+                self.taken_ports[rank] = port_in_use[1]
             _try_print(f"[{rank}] {line}", sys.stderr)
 
     def _read_lines(self, pipe: IO[bytes] | None) -> Iterator[str]:
