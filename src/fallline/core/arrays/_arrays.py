@@ -107,7 +107,7 @@ def call_if_else(condition: PyTree, if_true: Callable[[], PyTree], if_false: Cal
 def convert_like(value: PyTree, template: PyTree) -> PyTree:
     """A number or an array in the library and the dtype of the array `template`, and on its device."""
     if not is_tensor(template):
-        return jnp.asarray(value, template.dtype)
+        return jnp.asarray(value, jax.dtypes.canonicalize_dtype(template.dtype))  # NumPy's may be too wide for JAX.
     return (value if is_tensor(value) else as_tensor(np.asarray(value))).to(template)
 
 
