@@ -127,7 +127,7 @@ def test_the_jax_forms_name_the_differentiable_ones(name):
         getattr(fl.transport, name)(x, None if name == "expert_router" else x)
 
 
-@pytest.mark.filterwarnings("ignore:.*deprecated")  # Forward mode makes PyTorch load its own scripted functions.
+@pytest.mark.filterwarnings("ignore:`torch.jit.script`:FutureWarning")  # Forward mode scripts PyTorch's own functions.
 @pytest.mark.parametrize("loss_function", [ft.transport_loss, ft.monge_gap])
 def test_first_derivatives_work_in_every_mode_and_second_ones_are_refused(loss_function):
     points, targets, direction = torch.randn(3, 16, 2, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

@@ -211,7 +211,7 @@ def test_ignored_labels_a_traced_model_and_steps_that_a_scaler_skips_are_sound()
     scaler = torch.amp.GradScaler("cpu", 2.0**22)
     optimizer = torch.optim.Adam(model.parameters(), 0.05)
     with fl.watch() as seen:
-        traced = torch.jit.trace(model[0], X[:2])
+        traced = torch.jit._trace.trace(model[0], X[:2])  # as in TensorBoard's `add_graph`
         for x, y in [*loader(y=Y.masked_fill(X[:, 3] > 1, 255))] * 3:
             optimizer.zero_grad()
             with torch.autocast("cpu", torch.float16):

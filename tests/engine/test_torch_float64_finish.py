@@ -119,9 +119,17 @@ def raise_for_float64(x):
     return x
 
 
+class Scripted(torch.jit.ScriptModule):
+    """PyTorch compiles the layers of such a module to TorchScript."""
+
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(1, 1)
+
+
 REFUSING_LAYERS = {
     "recurrent": lambda: (nn.GRU(1, 1), lambda layer, x: layer(x[None])[0][0]),
-    "TorchScript": lambda: (torch.jit.script(nn.Linear(1, 1)), lambda layer, x: layer(x)),
+    "TorchScript": lambda: (Scripted().layer, lambda layer, x: layer(x)),
     "own error": lambda: (nn.Linear(1, 1), lambda layer, x: raise_for_float64(layer(x))),
 }
 
