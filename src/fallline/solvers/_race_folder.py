@@ -15,13 +15,14 @@ from jaxtyping import PyTree
 from ..core.algorithms.solver import State
 from ..core.arrays import trees
 from ..core.checkpoints._folder_lock import folder_in_use_error, lock_folder
-from ..core.checkpoints._identity import checkpoint_mismatch_error, first_differing_part, hash_arguments
+from ..core.checkpoints._identity import checkpoint_mismatch_error, find_argument_mismatch, identify_arguments
 from ..core.checkpoints.array_file import (
     leaves_by_path,
     map_by_path,
     read_arrays,
     remove_partial_files,
     reporting_damaged_file,
+    require_content,
     write_arrays,
 )
 from ..core.checkpoints.checkpoint import Checkpoint
@@ -101,14 +102,16 @@ class RaceFolder:
             shared["loader"] = arguments.problem.source()
         if runner.batches is not None:  # A data set may read files, which its own hash does not cover.
             shared["data set"] = runner.batches.compute_checksums(arguments.cost, arguments.steps)
-        self._shared_hashes = hash_arguments(shared) | {"precision": str(jax.dtypes.canonicalize_dtype(float))}
-        self._point_hashes = [hash_arguments({"x0": (point, _describe_layers(point))}) for point in arguments.points]
-        self._solver_hashes = {name: hash_arguments({f"solver {name!r}": s}) for name, s in runner.solvers.items()}
+        self._shared_hashes = identify_arguments(shared)
+        self._shared_hashes["arguments"]["precision"] = str(jax.dtypes.canonicalize_dtype(float))
+        self._point_hashes = [identify_arguments({"x0": (x0, _describe_layers(x0))}) for x0 in arguments.points]
+        self._solver_hashes = {name: identify_arguments({f"solver {name!r}": s}) for name, s in runner.solvers.items()}
 
-    def _identify(self, task: Task) -> tuple[Path, dict[str, str]]:
+    def _identify(self, task: Task) -> tuple[Path, dict[str, dict[str, object]]]:
         """Return the file of a run, and the hashes of the arguments on which the run depends."""
         file = self._path / f"{fingerprint(task.name, self._runner.arguments.keys[task.key_index])}.race-run"
-        return file, self._shared_hashes | self._point_hashes[task.key_index] | self._solver_hashes[task.name]
+        shared, point, solver = self._shared_hashes, self._point_hashes[task.key_index], self._solver_hashes[task.name]
+        return file, {section: shared[section] | point[section] | solver[section] for section in shared}
 
     def load(self, task: Task) -> FinishedRun | None:
         """Return the stored run, if any. Raise `InputError` if it belongs to another race."""
@@ -117,9 +120,10 @@ class RaceFolder:
             return None
         arrays, header = read_arrays(file)
         with reporting_damaged_file(file):
-            differing_part = first_differing_part(header["arguments"], hashes, hashes)
-        if differing_part is not None:
-            raise checkpoint_mismatch_error(self._path, differing_part)
+            require_content("arguments" in header, "the hashes of the arguments")
+            mismatch = find_argument_mismatch(header, hashes, self._path)
+        if mismatch is not None:
+            raise mismatch
 
         packed = PackedRun(dict(zip(header["paths"], arrays.values(), strict=True)), header)
         run = unpack_run(packed, self._runner.make_state_template(task))
@@ -133,7 +137,7 @@ class RaceFolder:
         arrays, header = pack_run(run)
         try:
             remove_partial_files(self._path, _FILE_NAME)
-            write_arrays(file, list(arrays.values()), {**header, "arguments": hashes, "paths": list(arrays)})
+            write_arrays(file, list(arrays.values()), {**header, **hashes, "paths": list(arrays)})
         except OSError as error:
             reason = f"{file} cannot be written ({error.strerror or error})"
             warn_user(f"checkpoint: {reason}; the race continues without this run being saved")

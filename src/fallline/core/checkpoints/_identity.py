@@ -2,7 +2,7 @@
 
 Three kinds of evidence are used, the strongest that applies:
 
-1. A hash of each argument whose content can be seen (`hash_arguments`).
+1. A hash of each argument whose content can be seen (`identify_arguments`).
 2. Summaries of arrays, where other software may have rounded or arranged the same data differently
    (`summarize_arrays`).
 3. For a function that is opaque, its values at the stored best points (`reproduces_values`).
@@ -17,8 +17,10 @@ import hashlib
 import importlib.metadata
 import os
 import sys
+import types
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -26,6 +28,7 @@ import numpy as np
 from jaxtyping import ArrayLike, PyTree
 
 from ..._stored.field_names import stored_paths, with_stored_names
+from ..._stored.optax_code import read_optax_hashes
 from ..arrays import trees
 from ..arrays._columns import column_names
 from ..arrays.inputs import as_numpy
@@ -33,16 +36,18 @@ from ..errors import InputError
 from ..models.tensors import without_tensors
 from ..running.hosts import is_multiprocess_array
 from ..tracing.fingerprint import fingerprint
+from ._code_hashes import hash_name_or_source, name_library_code
 
 __all__ = [
     "SUMMARY_TOLERANCE",
     "as_array",
     "checkpoint_mismatch_error",
     "describe_software",
+    "find_argument_mismatch",
     "first_differing_part",
     "has_arrays",
     "has_replaced_array",
-    "hash_arguments",
+    "identify_arguments",
     "pseudorandom_entries",
     "reproduces_values",
     "summarize_arrays",
@@ -59,8 +64,13 @@ _NOISE_MARGIN = 10  # times the measured scatter of a value
 # calls are needed, since a few values of a noisy function may be close by chance.
 _PERTURBATIONS_IN_ULPS = (0, -4, 4, 0, -2, 2)
 
+_UPGRADE_REMARK = (
+    ". If these are unchanged, an upgrade has changed the bytecode of a function among them: finish the run with the "
+    "versions of Python and of the libraries that began it"
+)
 
-def checkpoint_mismatch_error(folder: str | os.PathLike[str], part: str) -> InputError:
+
+def checkpoint_mismatch_error(folder: str | os.PathLike[str], part: str, remark: str = "") -> InputError:
     """Return the error for a checkpoint that was written with another `part` of the call."""
     expected = (
         f"a folder of the same run, but the checkpoint there belongs to a run that does not match this one: its {part} "
@@ -70,7 +80,7 @@ def checkpoint_mismatch_error(folder: str | os.PathLike[str], part: str) -> Inpu
         expected += (
             ". A release that corrects an objective changes it too; read_checkpoint still gives the stored point"
         )
-    return InputError("checkpoint", got=folder, expected=expected)
+    return InputError("checkpoint", got=folder, expected=expected + remark)
 
 
 def first_differing_part(
@@ -96,9 +106,56 @@ def describe_software() -> dict[str, str]:
 # ---- hashes ------------------------------------------------------------------------------------------
 
 
-def hash_arguments(arguments: Mapping[str, object]) -> dict[str, str]:
-    """Hash each argument by its content. A hash is the same in every process, and leaves out fallline's own code."""
-    return {name: fingerprint(_hashed_content(value)) for name, value in arguments.items()}
+def identify_arguments(arguments: Mapping[str, object]) -> dict[str, dict[str, Any]]:
+    """Return the sections of a header that identify a call's arguments. They are the same in every process.
+
+    "arguments" has a hash of each one's content, which leaves out fallline's own code. It covers the bytecode of other
+    functions, which an upgrade changes. So "functions" has further hashes for the arguments that hold any.
+    """
+    hashes, function_hashes = {}, {}
+    for name, value in arguments.items():
+        content = _hashed_content(value)
+        codes = list[types.CodeType]()
+        hashes[name] = fingerprint(content, hash_code=codes.append)
+        if codes:
+            function_hashes[name] = {
+                "software": fingerprint(describe_software()),
+                "source": fingerprint(content, hash_code=hash_name_or_source),
+                "earlier": _hash_as_earlier_releases(content, codes),
+            }
+    return {"arguments": hashes, "functions": function_hashes}
+
+
+def _hash_as_earlier_releases(content: object, codes: Sequence[types.CodeType]) -> list[str]:
+    """Return the hashes that releases up to 0.10.0 gave an argument with these `codes`, under other Optax or Python."""
+
+    def hash_with(table: Mapping[str, bytes]) -> str:
+        return fingerprint(content, hash_code=lambda code: table.get(name_library_code(code) or ""))
+
+    names = set(map(name_library_code, codes))
+    return sorted({hash_with(table) for table in read_optax_hashes() if not names.isdisjoint(table)})
+
+
+def find_argument_mismatch(stored: Mapping[str, Any], current: Mapping[str, Any], folder: Path) -> InputError | None:
+    """Return the error for the first argument in which two headers differ. One that was not stored counts as equal."""
+    for name, current_hash in current["arguments"].items():
+        stored_hash = stored.get("arguments", {}).get(name, current_hash)
+        if stored_hash == current_hash:
+            continue
+        functions = current["functions"].get(name)
+        if functions is None:
+            return checkpoint_mismatch_error(folder, name)
+
+        stored_functions = stored.get("functions", {}).get(name)
+        if stored_functions is None:
+            may_be_upgraded = "functions" not in stored
+            is_same = stored_hash in functions["earlier"]
+        else:
+            may_be_upgraded = stored_functions["software"] != functions["software"]
+            is_same = may_be_upgraded and stored_functions["source"] == functions["source"]
+        if not is_same:
+            return checkpoint_mismatch_error(folder, name, _UPGRADE_REMARK if may_be_upgraded else "")
+    return None
 
 
 def _hashed_content(value: PyTree) -> object:

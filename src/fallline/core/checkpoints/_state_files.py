@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -18,7 +18,13 @@ from ..arrays import trees
 from ..models.tensors import is_tensor
 from ..results.calls import Calls
 from ..tracing.fingerprint import fingerprint
-from ._identity import as_array, checkpoint_mismatch_error, first_differing_part, hash_arguments
+from ._identity import (
+    as_array,
+    checkpoint_mismatch_error,
+    find_argument_mismatch,
+    first_differing_part,
+    identify_arguments,
+)
 from .array_file import leaves_by_path, map_by_path, reporting_damaged_file, require_content
 from .saved_run import SavedRun, path_parts
 
@@ -95,9 +101,10 @@ def build_run_header(solver: str, record: Sequence[str], **fields: object) -> di
 
 def build_call_header(label: str, arguments: Mapping[str, object], record: Sequence[str]) -> dict[str, object]:
     """Return the header of a host iteration's checkpoint, with a hash of each argument of the user's call."""
-    hashes = hash_arguments({name: value for name, value in arguments.items() if name not in _CHANGEABLE_ARGUMENTS})
-    hashes["precision"] = str(jax.dtypes.canonicalize_dtype(float))
-    return build_run_header(label, record, arguments=hashes)
+    fixed_arguments = {name: value for name, value in arguments.items() if name not in _CHANGEABLE_ARGUMENTS}
+    identity = identify_arguments(fixed_arguments)
+    identity["arguments"]["precision"] = str(jax.dtypes.canonicalize_dtype(float))
+    return build_run_header(label, record, **identity)
 
 
 def copy_arrays(tree: PyTree) -> PyTree:
@@ -142,15 +149,12 @@ def unpack_state(saved: SavedRun, run_header: Mapping[str, object], template: Py
 
 def _check_same_call(saved: SavedRun, run_header: Mapping[str, object]) -> None:
     """Raise `InputError` unless a checkpoint has the method and the arguments of the call with this header."""
-    with reporting_damaged_file(saved.path):
-        stored_hashes = dict(saved.about.get("arguments", {}))
-    current_hashes = cast(Mapping[str, str], run_header["arguments"])
-    argument_names = list(current_hashes)
-
-    differing_method = first_differing_part(saved.about, run_header, ["solver"])
-    differing_part = differing_method or first_differing_part(stored_hashes, current_hashes, argument_names)
-    if differing_part is not None:
+    if differing_part := first_differing_part(saved.about, run_header, ["solver"]):
         raise checkpoint_mismatch_error(saved.path.parent, differing_part)
+    with reporting_damaged_file(saved.path):
+        mismatch = find_argument_mismatch(saved.about, run_header, saved.path.parent)
+    if mismatch is not None:
+        raise mismatch
 
 
 def _restore_like(leaf: PyTree, name: str, arrays: Mapping[str, PyTree], saved: SavedRun) -> PyTree:

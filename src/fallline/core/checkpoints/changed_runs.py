@@ -27,9 +27,9 @@ from ..running.setup import RunSetup
 from ..tracing.program import StaticPart
 from ._identity import (
     checkpoint_mismatch_error,
-    first_differing_part,
+    find_argument_mismatch,
     has_replaced_array,
-    hash_arguments,
+    identify_arguments,
     summarize_arrays,
 )
 from ._revisions import REVISIONS
@@ -158,11 +158,10 @@ def _check_summaries(saved: SavedRun, section: str, arrays: Iterable[ArrayLike],
 
 def _check_arguments(saved: SavedRun, names: Collection[str]) -> None:
     """Raise `InputError` if one of these arguments of the current call differs from its stored hash."""
-    stored_hashes = saved.about.get("arguments", {})
     with current_job() as job:
         arguments = {name: value for name, value in job.read_arguments().items() if name in names}
-    if differing_name := first_differing_part(stored_hashes, hash_arguments(arguments), arguments):
-        raise checkpoint_mismatch_error(saved.path.parent, differing_name)
+    if mismatch := find_argument_mismatch(saved.about, identify_arguments(arguments), saved.path.parent):
+        raise mismatch
 
 
 def _keep_files(checkpoint: Checkpoint, kept_folder: Path, team: ProcessTeam) -> None:

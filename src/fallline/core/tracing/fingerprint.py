@@ -13,7 +13,7 @@ import hashlib
 import sys
 import sysconfig
 import types
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from pathlib import Path
 from typing import Protocol, cast
 
@@ -47,9 +47,12 @@ class _Hash(Protocol):
     def update(self, data: PyTree, /) -> None: ...
 
 
-def fingerprint(*objects: object) -> str:
-    """Hash arrays, plain values, containers of them, and traced programs (`ClosedJaxpr`)."""
-    return _ContentHasher().digest(objects).hex()[:32]
+def fingerprint(*objects: object, hash_code: Callable[[types.CodeType], bytes | None] = lambda _: None) -> str:
+    """Hash arrays, plain values, containers of them, and traced programs (`ClosedJaxpr`).
+
+    Where `hash_code` returns a hash for the code of a function, it replaces the hash of the bytecode.
+    """
+    return _ContentHasher(hash_code).digest(objects).hex()[:32]
 
 
 class _HashedByContent:
@@ -90,7 +93,8 @@ class _ContentKeyBuilder(JaxprKeyBuilder):
 class _ContentHasher:
     """Hashes objects by their content, not by their identity."""
 
-    def __init__(self) -> None:
+    def __init__(self, hash_code: Callable[[types.CodeType], bytes | None]) -> None:
+        self._hash_code = hash_code
         self._cache: dict[int, tuple[object, bytes]] = {}  # holds the object too, so that its id is not used again
 
     def digest(self, value: object) -> bytes:
@@ -118,6 +122,8 @@ class _ContentHasher:
 
     def _digest_object(self, value: object) -> bytes:
         """Hash an object by its parts, only once however often it occurs."""
+        if isinstance(value, types.CodeType) and (code_hash := self._hash_code(value)):
+            return code_hash
         if id(value) not in self._cache:
             self._cache[id(value)] = (value, b"itself")  # stands in for the object where it refers to itself
             self._cache[id(value)] = (value, self.digest((type(value).__name__, *self._list_parts(value))))
