@@ -6,6 +6,7 @@ from pathlib import Path
 import joblib
 import numpy as np
 import pytest
+from releases.nested_estimators import allowing_nested_estimators
 from releases.stored_containers import ROWS
 
 import fallline as fl
@@ -38,7 +39,8 @@ def check_objects(objects):
 def test_an_old_file_loads_whole_and_is_stored_in_todays_form(release, name, library):
     if library == "torch":
         pytest.importorskip("torch")
-    objects = fl.compat.load_pickle(FILES / f"{release}_containers" / name, library)
+    with allowing_nested_estimators():
+        objects = fl.compat.load_pickle(FILES / f"{release}_containers" / name, library)
     check_objects(objects)
     check_objects(pickle.loads(pickle.dumps(objects)))
     assert library != "torch" or objects["weights"].tolist() == [0, 1, 2]

@@ -14,8 +14,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from releases.nested_estimators import allowing_nested_estimators
 from releases.renamed_members import read_path
-from releases.stored_pickles import answer, assigned_attributes, checksum, is_ours, unpickle, walk
+from releases.stored_pickles import ESTIMATORS, ROWS, answer, assigned_attributes, checksum, is_ours, unpickle, walk
+from scipy.spatial.distance import cdist
+from sklearn.base import clone
+from sklearn.cluster import KMeans
+from sklearn.neighbors import NearestNeighbors
 
 import fallline as fl
 from conformance.cases import CASES
@@ -50,7 +55,8 @@ def read(release, name):
 
 
 def load(release, name, unpickler_class=Unpickler):
-    return unpickle(read(release, name), unpickler_class)
+    with allowing_nested_estimators():
+        return unpickle(read(release, name), unpickler_class)
 
 
 def missing_attributes(value):
@@ -85,6 +91,24 @@ def test_every_pickle_loads_whole(release, unpickler_class):
         except Exception as error:
             faults.append(f"{name}: {error!r}")
     assert not faults, "\n".join(faults)
+
+
+@pytest.mark.parametrize("release", RELEASES[1:])
+def test_the_nested_estimators_of_scikit_learn_are_whole(release):
+    names = ESTIMATORS.keys() & json.loads(read(release, "numbers.json"))
+    parts = [part for name in names for _, part in walk(load(release, name))]
+    nested = [part for part in parts if isinstance(part, KMeans | NearestNeighbors)]
+    assert nested
+    for estimator in nested:
+        assert vars(estimator).keys() >= vars(clone(estimator).fit(ROWS)).keys()
+        points = ROWS[:, : estimator.n_features_in_] + 0.1
+        if isinstance(estimator, KMeans):
+            distances = cdist(points, estimator.cluster_centers_)
+            np.testing.assert_array_equal(estimator.predict(points), distances.argmin(axis=1))
+            np.testing.assert_allclose(estimator.transform(points), distances, rtol=1e-5)
+        else:
+            nearest = np.sort(cdist(points, estimator._fit_X))[:, : estimator.n_neighbors]
+            np.testing.assert_allclose(estimator.kneighbors(points)[0], nearest, rtol=1e-5)
 
 
 LOAD_ALL = """
