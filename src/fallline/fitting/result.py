@@ -7,7 +7,6 @@ import dataclasses
 import functools
 import html
 import math
-import pickle
 from collections.abc import Callable, Hashable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -22,6 +21,7 @@ from .._engine.problem.matrices import dense
 from .._engine.problem.problem import HostProblem
 from .._engine.solved import Solved
 from .._engine.solver import DefaultSolver
+from .._stored.bytecode import dump_with_code, load_with_code
 from ..core.errors import InputError, check_choice
 from ..core.results._outcome import escape_unprintable
 from ..core.results._proof import Proof
@@ -685,13 +685,11 @@ def _rescale_solution(solution: Solution, solver_x: np.ndarray, units: np.ndarra
 
 def reduce_with_pickled_model(result: Result, state: dict[str, object]) -> tuple[object, ...]:
     """Return the value of `__reduce__` for a result whose model may be a lambda or a local function."""
-    import cloudpickle
-
-    return _unpickled, (type(result), cloudpickle.dumps(state))
+    return _unpickled, (type(result), *dump_with_code(state))
 
 
-def _unpickled(kind: type[Result], state: bytes) -> Result:
+def _unpickled(kind: type[Result], state: bytes, bytecode_version: bytes | None = None) -> Result:
     """Restore a pickled result. Pickles refer to this function by its name."""
     result = object.__new__(kind)
-    vars(result).update(pickle.loads(state))
+    vars(result).update(load_with_code(state, bytecode_version))
     return result

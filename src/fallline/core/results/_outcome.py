@@ -11,6 +11,8 @@ import sys
 from collections.abc import Callable
 from typing import Self, SupportsIndex, cast
 
+from ..._stored.bytecode import disarm_foreign_code, dump_with_code, load_with_code
+
 __all__ = ["Outcome", "StandIn", "escape_unprintable"]
 
 
@@ -43,6 +45,10 @@ class Outcome:
         if len(reduced) > 2 and isinstance(state := reduced[2], dict):
             reduced[2] = {name: value if _can_pickle(value) else _WithCode(value) for name, value in state.items()}
         return tuple(reduced)
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        disarm_foreign_code(state)
+        getattr(super(), "__setstate__", vars(self).update)(state)
 
     # Without these two, `copy` would go through `__reduce_ex__`.
     def __copy__(self) -> Self:
@@ -94,6 +100,4 @@ class _WithCode:
         self.value = value
 
     def __reduce__(self) -> tuple[object, ...]:
-        import cloudpickle
-
-        return pickle.loads, (cloudpickle.dumps(self.value),)
+        return load_with_code, dump_with_code(self.value)
