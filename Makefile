@@ -108,8 +108,9 @@ lint: .venv/dev.stamp  ## Ruff: rules and layout
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check --quiet . || { $(BIN)/ruff format --check .; exit 1; }
 
+# The checker needs about 4 GB, which is all that Node.js allows by default.
 types: .venv/dev.stamp  ## basedpyright
-	@$(BIN)/basedpyright --pythonpath $(BIN)/python
+	@NODE_OPTIONS=--max-old-space-size=8192 $(BIN)/basedpyright --pythonpath $(BIN)/python
 
 contracts: .venv/dev.stamp  ## import-linter: which layer may import which
 	@$(BIN)/lint-imports --no-logo

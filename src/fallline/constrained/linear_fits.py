@@ -62,7 +62,7 @@ def as_matrix(A: Matrix | ArrayLike) -> Matrix:
     is_real_matrix = getattr(A, "ndim", None) == 2 and not np.iscomplexobj(cast(ArrayLike, A))
     if sparse.issparse(A) and is_real_matrix:
         matrix = sparse.csr_array(A, dtype=float)
-    elif isinstance(A, LinearOperator) and np.dtype(A.dtype).kind != "c":
+    elif isinstance(A, LinearOperator) and np.dtype(A.dtype).kind != "c":  # pyright: ignore[reportCallIssue, reportArgumentType]
         matrix = cast(Matrix, A)
         try:
             A.rmatvec(np.ones(A.shape[0]))

@@ -119,7 +119,7 @@ class Clients(Sharded):
         sizes = np.array([count_examples(client) for client in client_arrays], np.int32)
         first_rows = np.cumsum(sizes, dtype=np.int32) - sizes
         self.loss = loss
-        self.batch_size = None if batch_size is None or is_oversized_batch(batch_size, sizes.max()) else int(batch_size)
+        self.batch_size = None if batch_size is None or is_oversized_batch(batch_size, sizes.max()) else int(batch_size)  # pyright: ignore[reportArgumentType]
         self.workers = Workers(len(client_arrays))
         self.declared_bound = None
         self.rebuild = None  # The function that builds a model from its parameter arrays is set when a run begins.

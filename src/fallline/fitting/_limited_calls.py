@@ -10,13 +10,11 @@ import inspect
 import sys
 from collections.abc import Callable
 from types import FrameType
-from typing import TypeVar
 
 import numpy as np
 
 __all__ = ["CallLimit", "try_limited_call"]
 
-T = TypeVar("T")
 
 _MAX_CALLS_PER_TRIAL = 100_000  # about a third of a second of `solve_ivp`
 _SETUP_PACKAGES = ("importlib", "jax", "numba")  # whose work is done once, and must not be left half done
@@ -34,7 +32,7 @@ class CallLimit:
         self.calls = 0
         self._caller: FrameType | None = None
 
-    def __call__(self, function: Callable[..., T], *args: object) -> T:
+    def __call__[T](self, function: Callable[..., T], *args: object) -> T:
         """Return `function(*args)`, but abort it once it has made more than `limit` Python calls.
 
         The calls are counted in `self.calls`, by Python's hook for tracing or else by that for profiling. If a debugger

@@ -29,7 +29,7 @@ from .differences import Numerical
 from .fill import prefers_products
 from .functions import MAX_DENSE_VARIABLES, Function
 from .linearized import MIN_WORK_TO_LINEARIZE, linearize_gradient
-from .matrices import Matrix, as_csr, entries, is_dense, submatrix
+from .matrices import Matrix, as_csr, entries, submatrix
 from .programs import (
     CompiledDerivative,
     DifferentiationMode,
@@ -426,7 +426,8 @@ class Compiled(Function):
             differences = self._value_differences.jacobian(x)
 
             # In a dense Jacobian only the NaN entries are replaced. A sparse or missing one is replaced as a whole.
-            jacobian = np.where(np.isnan(jacobian), differences, jacobian) if is_dense(jacobian) else differences
+            is_patched = isinstance(jacobian, np.ndarray)
+            jacobian = np.where(np.isnan(jacobian), differences, jacobian) if is_patched else differences
             self._cached_linearization = (point_bytes, values, jacobian)
             self._has_differenced_jacobian = True
 

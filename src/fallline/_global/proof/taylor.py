@@ -18,7 +18,7 @@ import dataclasses
 import functools
 import itertools
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -53,7 +53,6 @@ type Attribution = dict[int, np.ndarray]
 NOWHERE, SOMEWHERE, EVERYWHERE = (np.full((1, 1), level, np.int8) for level in range(3))
 """Where in a box a function is known to have a value; `SOMEWHERE` means that nothing is known."""
 
-_Key = TypeVar("_Key")
 
 # products of linear terms that a rule keeps; beyond 12 variables they cost more than they gain
 _MAX_TERM_PRODUCTS = 150
@@ -195,7 +194,7 @@ def combine_attributions(
     return _normalize_to_fractions(totals)
 
 
-def _accumulate[Key](sums: dict[_Key, np.ndarray], key: _Key, addend: np.ndarray) -> None:
+def _accumulate[Key](sums: dict[Key, np.ndarray], key: Key, addend: np.ndarray) -> None:
     sums[key] = sums[key] + addend if key in sums else addend
 
 
@@ -225,7 +224,7 @@ def where(condition: np.ndarray, a: TaylorModel, b: TaylorModel) -> TaylorModel:
     `error_sources` holds the fraction of the error that each variable causes.
     """
 
-    def choose_entries(first: dict[_Key, np.ndarray], second: dict[_Key, np.ndarray]) -> dict[_Key, np.ndarray]:
+    def choose_entries[Key](first: dict[Key, np.ndarray], second: dict[Key, np.ndarray]) -> dict[Key, np.ndarray]:
         """Choose between two dictionaries of arrays, in which a missing key stands for 0."""
         return {key: np.where(condition, first.get(key, 0.0), second.get(key, 0.0)) for key in first | second}
 

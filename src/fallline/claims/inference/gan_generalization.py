@@ -80,7 +80,7 @@ def _build_gaussians(scale: Scale, seeds: int) -> Built:
 
 def _measure_gaussians(track: Track, means: Any, covariances: Any, is_linear: bool) -> Measured:
     critic = shift = np.linalg.norm(means[:, 0] - means[:, 1], axis=1)
-    shared = np.sqrt(np.linalg.eigvals(covariances[:, 0] @ covariances[:, 1]).real).sum(axis=1)
+    shared = np.sqrt(np.linalg.eigvals(covariances[:, 0] @ covariances[:, 1]).real).sum(axis=1)  # pyright: ignore[reportAttributeAccessIssue]
     w2 = np.sqrt(shift**2 + np.einsum("pkii->p", covariances) - 2 * shared)
     if not is_linear:
         critic = np.array(

@@ -257,7 +257,7 @@ def _measure_digits(track: Track, images: Mapping[str, Any], all_pairs: bool) ->
         if not all_pairs:
             i, j = i[i == 0], j[i == 0]
         waves = np.fft.fft(turned, axis=2)
-        scores = np.fft.ifft(np.sum(waves[i] * waves[j].conj(), axis=1), axis=1).real  # cross-correlations
+        scores = np.fft.ifft(np.sum(waves[i] * waves[j].conj(), axis=1), axis=1).real  # cross-correlations  # pyright: ignore[reportAttributeAccessIssue]
         result = joint_alignment(i, j, scores, key=shifted(0))
         aligned = _align_to_mean(turned, result.x, straight.mean(axis=0))
         measured[digit] = {

@@ -122,10 +122,10 @@ class InverseHessian(LbfgsInvHessProduct):
         return self.todense()[index]
 
     def __mul__(self, x: float | np.ndarray) -> LinearOperator | np.ndarray:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self.of_matrix(x * self.todense()) if self._is_dense_multiple(x) else super().__mul__(x)
+        return self.of_matrix(x * self.todense()) if self._is_dense_multiple(x) else super().__mul__(x)  # pyright: ignore[reportReturnType]
 
     def __rmul__(self, x: float | np.ndarray) -> LinearOperator | np.ndarray:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self * x if np.ndim(x) == 0 else super().__rmul__(x)
+        return self * x if np.ndim(x) == 0 else super().__rmul__(x)  # pyright: ignore[reportReturnType]
 
     def __truediv__(self, other: float) -> LinearOperator | np.ndarray:  # pyright: ignore[reportIncompatibleMethodOverride]
         return self * (1 / other)

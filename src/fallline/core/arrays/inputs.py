@@ -10,9 +10,9 @@ from typing import Any
 
 import equinox as eqx
 import jax
-import jax.core
 import jax.numpy as jnp
 import numpy as np
+from jax.core import Tracer
 from jaxtyping import PyTree
 
 from ..errors import InputError
@@ -67,7 +67,8 @@ def needs_64_bits(leaf: object) -> bool:
     has_64_bit_integers = leaf.dtype.kind in "iu" and leaf.dtype.itemsize == 8
     if has_64_bit_integers and leaf.size:
         limits = np.iinfo(np.int32 if leaf.dtype.kind == "i" else np.uint32)
-        return int(np.min(np.asarray(leaf))) < limits.min or int(np.max(np.asarray(leaf))) > limits.max
+        integers: np.ndarray = np.asarray(leaf)
+        return int(integers.min()) < limits.min or int(integers.max()) > limits.max
     return leaf.dtype in _64_BIT_FLOATS
 
 
@@ -139,7 +140,7 @@ def warn_if_int32_overflows(tree: PyTree) -> None:
     frame is checked column by column.
     """
     for leaf in jax.tree.leaves(tree):
-        if isinstance(leaf, jax.core.Tracer) or hasattr(leaf, "tocoo"):
+        if isinstance(leaf, Tracer) or hasattr(leaf, "tocoo"):
             continue
         is_data_frame = _is_third_party_array(leaf) and hasattr(leaf, "columns")
         columns = [leaf[name] for name in leaf.columns] if is_data_frame else [leaf]
@@ -406,7 +407,7 @@ def _check_entries(name: str, tree: PyTree, *, refuses_infinity: bool) -> None:
         entries = leaf.tocoo().data if hasattr(leaf, "tocoo") else leaf
 
         # Skip tracers, arrays of other libraries such as pandas, and arrays with shards in other processes.
-        if isinstance(entries, jax.core.Tracer) or _is_third_party_array(entries) or not trees.is_floating(entries):
+        if isinstance(entries, Tracer) or _is_third_party_array(entries) or not trees.is_floating(entries):
             continue
         if isinstance(entries, jax.Array) and not entries.is_fully_addressable:
             continue

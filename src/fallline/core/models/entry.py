@@ -9,7 +9,7 @@ import copy
 import functools
 import inspect
 from collections.abc import Callable, Sequence
-from typing import ParamSpec, Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import equinox as eqx
 import jax
@@ -31,9 +31,6 @@ __all__ = [
     "takes_modules",
     "to_jax",
 ]
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
 @runtime_checkable
@@ -70,7 +67,7 @@ def bridge_for(model: PyTree, function: Callable[..., PyTree], argument: str) ->
     return _bridge(function, argument) if _has_node(model, _is_stand_in) else function
 
 
-def bridge_fields[T](problem: _T, *names: str) -> _T:
+def bridge_fields[T](problem: T, *names: str) -> T:
     """Return a problem for stand-ins. The named fields hold its functions in PyTorch, or problems that have such."""
     return _replace_fields(problem, {name: _bridge(getattr(problem, name), name) for name in names})
 
@@ -86,9 +83,9 @@ def _bridge(function: PyTree, argument: str) -> PyTree:
     return Bridged(function, argument) if callable(function) and not isinstance(function, Bridged) else function
 
 
-def takes_modules(
+def takes_modules[**P, T](
     *models: str, functions: Sequence[str] = (), results: Sequence[str] = (), form: Form = "example"
-) -> Callable[[Callable[_P, _T]], Callable[_P, _T]]:
+) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Decorate a tool that computes in JAX, so that it takes PyTorch modules.
 
     **Arguments:**
@@ -97,11 +94,11 @@ def takes_modules(
     - `results`: the fields of the tool's result that hold models.
     """
 
-    def decorate(tool: Callable[_P, _T]) -> Callable[_P, _T]:
+    def decorate(tool: Callable[P, T]) -> Callable[P, T]:
         signature = inspect.signature(tool)
 
         @functools.wraps(tool)
-        def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+        def call(*args: P.args, **kwargs: P.kwargs) -> T:
             arguments: dict[str, PyTree] = dict(zip(signature.parameters, args, strict=False)) | kwargs
             if not _has_node([arguments.get(name) for name in models], is_torch_module):
                 return tool(*args, **kwargs)
@@ -120,7 +117,7 @@ def takes_modules(
     return decorate
 
 
-def _replace_fields[T](instance: _T, fields: dict[str, PyTree]) -> _T:
+def _replace_fields[T](instance: T, fields: dict[str, PyTree]) -> T:
     """Return a copy of an instance, which may be frozen, with other values in some fields."""
     duplicate = copy.copy(instance)
     for name, value in fields.items():

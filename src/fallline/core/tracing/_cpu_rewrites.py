@@ -37,7 +37,7 @@ def optimized_for_cpu[**Arguments, Result](function: Callable[Arguments, Result]
         closed, output_shapes = jax.make_jaxpr(lambda: function(*args, **kwargs), return_shape=True)()
         # A jaxpr of another version's layout stays as it is: slower, but right.
         with contextlib.suppress(AttributeError, KeyError, TypeError, ValueError):
-            closed = cast(jex.ClosedJaxpr, _rewrite(closed))
+            closed = cast(jex.Jaxpr, _rewrite(closed))
         return jax.tree.unflatten(jax.tree.structure(output_shapes), jex.jaxpr_as_fun(closed)())
 
     return wrapper
@@ -51,9 +51,6 @@ def _rewrite(value: object) -> object:
     if isinstance(value, jex.Jaxpr):
         eqns = [new_eqn for eqn in merge_passes(value) for new_eqn in _rewrite_equation(eqn)]
         return value if _are_identical(eqns, value.eqns) else value.replace(eqns=eqns)
-    if isinstance(value, jex.ClosedJaxpr):
-        jaxpr = _rewrite(value.jaxpr)
-        return value if jaxpr is value.jaxpr else value.replace(jaxpr=jaxpr)
     if type(value) is tuple:  # the branches of a `cond`
         items = tuple(map(_rewrite, value))
         return value if _are_identical(items, value) else items

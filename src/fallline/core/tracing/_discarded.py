@@ -43,7 +43,7 @@ class _FlatSteps(InlinedProgram[None]):
     def __init__(self, program: jex.Jaxpr):
         super().__init__(program, locate=lambda *_: None, root_origin=None)
 
-    def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[int]) -> list[int]:
+    def call(self, eqn: jex.JaxprEqn, body: jex.Jaxpr, operands: list[int]) -> list[int]:
         return self.run(body, operands) if call_name(eqn) == MASKED_CALL else self.equation(eqn, operands)
 
 

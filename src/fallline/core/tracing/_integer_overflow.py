@@ -85,7 +85,7 @@ def _is_known(array: ArrayLike | None) -> bool:
 
 def _list_conditional_programs[Value](
     eqn: jex.JaxprEqn, operands: list[Value], *, carried: Value
-) -> list[tuple[jex.ClosedJaxpr, list[Value]]]:
+) -> list[tuple[jex.Jaxpr, list[Value]]]:
     """Return the branches of a `cond`, or the test and the body of a `while` loop, each with its inputs."""
     if eqn.primitive.name == "cond":
         return [(branch, operands[1:]) for branch in inner_programs(eqn)]
@@ -128,7 +128,7 @@ class _MagnitudeBounds(Interpreter[float]):
     def constant(self, atom: Atom, value: ArrayLike) -> float:
         return _find_magnitude(value if _is_known(value) else None)
 
-    def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[float]) -> Sequence[float]:
+    def call(self, eqn: jex.JaxprEqn, body: jex.Jaxpr, operands: list[float]) -> Sequence[float]:
         return self.run(body, operands)
 
     def equation(self, eqn: jex.JaxprEqn, operands: list[float]) -> Sequence[float]:
@@ -192,7 +192,7 @@ class _WidthComparison(Interpreter[_Pair | None]):
     def constant(self, atom: Atom, value: ArrayLike) -> _Pair | None:
         return _make_pair(atom, value)
 
-    def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[_Pair | None]) -> Sequence[_Pair | None]:
+    def call(self, eqn: jex.JaxprEqn, body: jex.Jaxpr, operands: list[_Pair | None]) -> Sequence[_Pair | None]:
         return self.run(body, operands)
 
     def equation(self, eqn: jex.JaxprEqn, operands: list[_Pair | None]) -> Sequence[_Pair | None]:

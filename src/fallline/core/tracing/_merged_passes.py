@@ -16,7 +16,7 @@ __all__ = ["calls_pytorch", "merge_passes"]
 _PASS = "torch_callback"  # the name of the primitive
 
 
-def calls_pytorch(program: jex.ClosedJaxpr) -> bool:
+def calls_pytorch(program: jex.Jaxpr) -> bool:
     """Tell whether a program runs a pass in PyTorch."""
     return any(
         eqn.primitive.name == _PASS or any(map(calls_pytorch, inner_programs(eqn))) for eqn in program.jaxpr.eqns

@@ -51,12 +51,12 @@ class FactoredGradient:
         outputs: list[Atom] = []
         for leaf, product in zip(closed.jaxpr.outvars, self._products, strict=True):
             outputs += [leaf] if product is None else product.operands
-        self._program = jex.ClosedJaxpr(closed.jaxpr.replace(outvars=outputs), closed.consts)
+        self._program = closed.replace(outvars=outputs).with_consts(closed.consts)
 
     @property
     def size(self) -> int:
         """The number of entries that a call returns."""
-        return sum(math.prod(aval.shape) for aval in self._program.out_avals)
+        return sum(math.prod(array_type(output).shape) for output in self._program.outvars)
 
     def __call__(self, x: PyTree, row: PyTree) -> list[Array | OuterProductFactors]:
         """Return the leaves of the gradient at `x` for the example `row`, with large outer products as factors."""

@@ -40,7 +40,7 @@ def trace_inlined(function: Callable[..., Array], *avals: object) -> tuple[jex.J
 class _Inliner(Interpreter[Array]):
     """Runs a program with its calls inlined, and with `hypot` and `clamp` written in kinks that can be relaxed."""
 
-    def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[Array]) -> list[Array]:
+    def call(self, eqn: jex.JaxprEqn, body: jex.Jaxpr, operands: list[Array]) -> list[Array]:
         name = eqn.primitive.name
         if calls_jax_function(eqn, SPECIAL_FUNCTIONS):
             return apply_equation(eqn, operands)

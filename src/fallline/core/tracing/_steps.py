@@ -35,7 +35,7 @@ class Operation:
         self.is_special_function = calls_jax_function(equation, SPECIAL_FUNCTIONS)
 
     @property
-    def body(self) -> jex.ClosedJaxpr | None:
+    def body(self) -> jex.Jaxpr | None:
         """The program that it calls, if that is inlined."""
         return called_program(self._equation) if self.name in PLAIN_CALLS and not self.is_special_function else None
 
@@ -67,7 +67,7 @@ class InlinedProgram[Origin](Interpreter[int]):
     enclosing call, and `top` is the origin of the whole program.
     """
 
-    def __init__(self, closed: jex.ClosedJaxpr, locate: Callable[[Operation, Origin], Origin], root_origin: Origin):
+    def __init__(self, closed: jex.Jaxpr, locate: Callable[[Operation, Origin], Origin], root_origin: Origin):
         self.steps: list[Step[Origin]] = []
         self.types: dict[int, jax.core.ShapedArray] = {}
         self.constants: dict[int, ArrayLike] = {}

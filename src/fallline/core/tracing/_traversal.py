@@ -38,13 +38,13 @@ def array_type(atom: Atom) -> jax.core.ShapedArray:
     return cast(jax.core.ShapedArray, atom.aval)
 
 
-def inner_programs(eqn: jex.JaxprEqn) -> list[jex.ClosedJaxpr]:
+def inner_programs(eqn: jex.JaxprEqn) -> list[jex.Jaxpr]:
     """The programs among the parameters of an equation."""
     values = eqn.params.get("branches", ()) if eqn.primitive.name == "cond" else eqn.params.values()
     return [value for value in values if isinstance(value, jex.Jaxpr)]
 
 
-def has_callbacks(program: jex.ClosedJaxpr) -> bool:
+def has_callbacks(program: jex.Jaxpr) -> bool:
     """Whether a program calls Python while it runs, or has other effects."""
     equations = program.jaxpr.eqns
     if program.effects or any("callback" in eqn.primitive.name for eqn in equations):
@@ -52,7 +52,7 @@ def has_callbacks(program: jex.ClosedJaxpr) -> bool:
     return any(has_callbacks(inner) for eqn in equations for inner in inner_programs(eqn))
 
 
-def called_program(eqn: jex.JaxprEqn) -> jex.ClosedJaxpr | None:
+def called_program(eqn: jex.JaxprEqn) -> jex.Jaxpr | None:
     """The program to which a call passes its operands as they are; None for any other equation."""
     programs = inner_programs(eqn) if eqn.primitive.name in CALL_PRIMITIVES else []
     return programs[0] if len(programs) == 1 and len(programs[0].jaxpr.invars) == len(eqn.invars) else None
@@ -116,7 +116,7 @@ class Interpreter[Value](abc.ABC):
     def equation(self, eqn: jex.JaxprEqn, operands: list[Value]) -> Sequence[Value]:
         """The results of an equation."""
 
-    def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[Value]) -> Sequence[Value]:
+    def call(self, eqn: jex.JaxprEqn, body: jex.Jaxpr, operands: list[Value]) -> Sequence[Value]:
         """The results of a call. By default it is an equation like any other; `run` on its body inlines it."""
         return self.equation(eqn, operands)
 
@@ -135,20 +135,14 @@ class Interpreter[Value](abc.ABC):
         A subclass defines what the values are, through `constant`, `equation` and `call`. If the dictionary `values` is
         given, it is filled in place with the value of every variable.
         """
-        is_closed = isinstance(program, jex.ClosedJaxpr)
-        jaxpr = program.jaxpr if is_closed else program
-
         values = {} if values is None else values
-        values.update(zip(jaxpr.invars, inputs, strict=True))
-
-        # A bare jaxpr comes without the values of its constants. None stands in, since an analysis does not need them.
-        constants = program.consts if is_closed else [None] * len(jaxpr.constvars)
-        for variable, constant in zip(jaxpr.constvars, constants, strict=True):
+        values.update(zip(program.invars, inputs, strict=True))
+        for variable, constant in zip(program.constvars, program.consts, strict=True):
             values[variable] = self.constant(variable, cast(ArrayLike, constant))
 
         # An equation on a mutable array is never skipped, since it acts through more than its results.
-        needed = find_used_variables(jaxpr)[0] if self.skips_unused else None
-        for eqn in jaxpr.eqns:
+        needed = find_used_variables(program)[0] if self.skips_unused else None
+        for eqn in program.eqns:
             if needed is not None and needed.isdisjoint(eqn.outvars) and not uses_mutable_array(eqn):
                 continue
             operands = [self.read(values, atom) for atom in eqn.invars]
@@ -156,4 +150,4 @@ class Interpreter[Value](abc.ABC):
             results = self.equation(eqn, operands) if body is None else self.call(eqn, body, operands)
             values.update(zip(eqn.outvars, results, strict=True))
 
-        return [self.read(values, atom) for atom in jaxpr.outvars]
+        return [self.read(values, atom) for atom in program.outvars]

@@ -160,8 +160,8 @@ class _Widener:
         outputs = jex.jaxpr_as_fun(wide)(*_convert(jax.tree.leaves(arguments), wide.jaxpr.invars))
         return jax.tree.unflatten(jax.tree.structure(results), outputs)
 
-    def _rewrite_closed(self, closed: jex.ClosedJaxpr, input_varies: _Flags = None) -> jex.ClosedJaxpr:
-        return jex.ClosedJaxpr(self._rewrite(closed.jaxpr, input_varies), list(map(widen_array, closed.consts)))
+    def _rewrite_closed(self, closed: jex.Jaxpr, input_varies: _Flags = None) -> jex.Jaxpr:
+        return self._rewrite(closed, input_varies).with_consts(list(map(widen_array, closed.consts)))
 
     def _rewrite(self, jaxpr: jex.Jaxpr, input_varies: _Flags = None) -> jex.Jaxpr:
         """Return a program whose inputs and outputs are all wide."""
@@ -199,10 +199,8 @@ class _Widener:
         return eqn.replace(params=params)
 
     def _widen_parameter(self, value: PyTree, input_varies: _Flags) -> object:
-        if isinstance(value, jex.ClosedJaxpr):
-            return self._widen_closed(value, input_varies)
         if isinstance(value, jex.Jaxpr):
-            return self._rewrite(value, input_varies)
+            return self._widen_closed(value, input_varies)
         if isinstance(value, np.dtype):
             return _WIDE_DTYPES.get(value, value)
         if isinstance(value, tuple):

@@ -147,7 +147,7 @@ def _make_gradient_function(
 
 
 def _run_with_shifts(
-    traced_model: jex.ClosedJaxpr, args: list[Array], shifts: dict[int, Array]
+    traced_model: jex.Jaxpr, args: list[Array], shifts: dict[int, Array]
 ) -> tuple[Array, dict[int, Array]]:
     """Run a traced model on `args`, with each dense layer z = W u replaced by z = W u + shift.
 
@@ -180,7 +180,7 @@ def _run_with_shifts(
 
 
 def _find_dense_layers(
-    traced_model: jex.ClosedJaxpr, leaves: list[Array], example_leaves: list[Array]
+    traced_model: jex.Jaxpr, leaves: list[Array], example_leaves: list[Array]
 ) -> dict[int, jax.core.ShapedArray]:
     """Find the weights of dense layers: the leaves of the model whose only use is one product with a vector.
 

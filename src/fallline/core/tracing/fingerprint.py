@@ -48,7 +48,7 @@ class _Hash(Protocol):
 
 
 def fingerprint(*objects: object, hash_code: Callable[[types.CodeType], bytes | None] = lambda _: None) -> str:
-    """Hash arrays, plain values, containers of them, and traced programs (`ClosedJaxpr`).
+    """Hash arrays, plain values, containers of them, and traced programs (`Jaxpr`).
 
     Where `hash_code` returns a hash for the code of a function, it replaces the hash of the bytecode.
     """

@@ -14,7 +14,7 @@ from ._traversal import array_type
 __all__ = ["constants_to_inputs", "count_scan_operands", "evaluate_jaxpr", "isolate_equation", "trace_custom_vjp"]
 
 
-def constants_to_inputs(closed: jex.ClosedJaxpr) -> tuple[jex.Jaxpr, list[Array]]:
+def constants_to_inputs(closed: jex.Jaxpr) -> tuple[jex.Jaxpr, list[Array]]:
     """Turn the constants of a traced program into its first inputs. Return that program and the constants' values."""
     jaxpr = closed.jaxpr
     return jaxpr.replace(constvars=[], invars=[*jaxpr.constvars, *jaxpr.invars]), list(closed.consts)
@@ -22,10 +22,10 @@ def constants_to_inputs(closed: jex.ClosedJaxpr) -> tuple[jex.Jaxpr, list[Array]
 
 def evaluate_jaxpr(jaxpr: jex.Jaxpr, inputs: Sequence[ArrayLike]) -> list[Array]:
     """Evaluate a program that has no constants."""
-    return jex.jaxpr_as_fun(jex.ClosedJaxpr(jaxpr, ()))(*inputs)
+    return jex.jaxpr_as_fun(jaxpr.with_consts(()))(*inputs)
 
 
-def trace_custom_vjp(eqn: jex.JaxprEqn) -> jex.ClosedJaxpr:
+def trace_custom_vjp(eqn: jex.JaxprEqn) -> jex.Jaxpr:
     """Trace the value and the vector–Jacobian product of a `custom_vjp_call`, so that its custom rule can be read."""
     program = isolate_equation(eqn)
 

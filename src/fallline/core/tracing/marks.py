@@ -70,7 +70,7 @@ def follow[Mark](network: Callable[[Array], Array], x: Array, mark: Mark, rule: 
     return result, result_mark
 
 
-def _trace_network(network: Callable[[Array], Array], x: Array) -> jex.ClosedJaxpr:
+def _trace_network(network: Callable[[Array], Array], x: Array) -> jex.Jaxpr:
     """Trace a network at one input. Raise `InputError` if it fails, or does not return exactly one array."""
     try:
         closed = jax.make_jaxpr(lambda x: network(x))(x)  # JAX would reuse the program of a model that has changed
@@ -120,7 +120,7 @@ class _MarkInterpreter[Mark](Interpreter[_Marked[Mark]]):
     def constant(self, atom: Atom, value: ArrayLike) -> _Marked[Mark]:
         return cast(Array, value), None
 
-    def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[_Marked[Mark]]) -> list[_Marked[Mark]]:
+    def call(self, eqn: jex.JaxprEqn, body: jex.Jaxpr, operands: list[_Marked[Mark]]) -> list[_Marked[Mark]]:
         """Enter a call with a marked operand, unless its function is known to be smooth as a whole."""
         is_marked = [mark is not None for _, mark in operands]
         if any(is_marked) and eqn.primitive.name in self._calls and list_inner_programs(eqn, is_marked):

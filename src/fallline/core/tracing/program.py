@@ -104,10 +104,8 @@ class JaxprKeyBuilder:
             return (type_name, value)
         if isinstance(value, float | complex):  # by text, so that NaN equals NaN, and −0 differs from 0
             return (type_name, repr(value))
-        if isinstance(value, jex.ClosedJaxpr):
-            return ("closed", self.jaxpr_key(value.jaxpr), tuple(map(self.array_key, value.consts)))
         if isinstance(value, jex.Jaxpr):
-            return ("jaxpr", self.jaxpr_key(value))
+            return ("closed", self.jaxpr_key(value.jaxpr), tuple(map(self.array_key, value.consts)))
         if isinstance(value, tuple | list):
             return (type_name, *map(self.parameter_key, value))
         if isinstance(value, dict):
@@ -238,7 +236,7 @@ class JaxprKeyBuilder:
             self._derivative_order -= 1
 
 
-def _hoist_constants(closed: jex.ClosedJaxpr) -> tuple[jex.Jaxpr, list[Array]]:
+def _hoist_constants(closed: jex.Jaxpr) -> tuple[jex.Jaxpr, list[Array]]:
     """Turn all arrays that a program captures, also inside nested `jit` calls, into its first inputs.
 
     Return the new program and the values of those inputs.
@@ -267,7 +265,7 @@ def _hoist_constants(closed: jex.ClosedJaxpr) -> tuple[jex.Jaxpr, list[Array]]:
 
 def _prepend_inputs(eqn: jex.JaxprEqn, body: jex.Jaxpr, new_inputs: Sequence[jex.Var]) -> jex.JaxprEqn:
     """Give a `jit` equation a new body, whose first inputs become further operands."""
-    params = {**eqn.params, "jaxpr": jex.ClosedJaxpr(body, ())}
+    params = {**eqn.params, "jaxpr": jex.Jaxpr(body, ())}
     for name, default in _get_default_operand_settings().items():
         params[name] = default * len(new_inputs) + tuple(eqn.params[name])
     return eqn.replace(invars=[*new_inputs, *eqn.invars], params=params)

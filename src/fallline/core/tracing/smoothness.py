@@ -281,7 +281,7 @@ def call_name(eqn: jex.JaxprEqn) -> str:
     return getattr(debug_info, "func_name", "") or eqn.params.get("name", "")
 
 
-def list_inner_programs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> list[tuple[jex.ClosedJaxpr, list[bool]]]:
+def list_inner_programs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> list[tuple[jex.Jaxpr, list[bool]]]:
     """List the programs inside an equation, each with flags for the inputs that vary, given `operand_varies`.
 
     The list is empty for a function that is known to be smooth although its program has operations with kinks.
@@ -293,7 +293,7 @@ def list_inner_programs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> list[t
     return _pair_bodies_with_inputs(eqn, operand_varies)
 
 
-def _pair_bodies_with_inputs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> list[tuple[jex.ClosedJaxpr, list[bool]]]:
+def _pair_bodies_with_inputs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> list[tuple[jex.Jaxpr, list[bool]]]:
     """Pair each inner program of an equation with flags that say which of the program's inputs vary with the point.
 
     `operand_varies` has these flags for the equation's operands. Return an empty list if the operands of a call or a

@@ -457,7 +457,12 @@ def _plan_output_fit(
     normalized_units = units / np.where(norms > 0, norms, 1)[:, None]
 
     fit = functools.partial(
-        fit_output_weights, program, normalized_units, output_weights, loss_derivatives, loss=task.loss
+        fit_output_weights,
+        program,
+        normalized_units,
+        output_weights,  # pyright: ignore[reportArgumentType]
+        loss_derivatives,
+        loss=task.loss,
     )
     return fit, len(units)
 

@@ -300,6 +300,6 @@ def _stationarity_conditions(
 
     _, has_output_bias = network.has_biases  # (hidden layer, output)
     if has_output_bias:
-        jacobians.append(np.ones((example_count, 1)))
+        jacobians.append(np.ones((example_count, 1)))  # pyright: ignore[reportArgumentType]
         penalty_gradients.append(np.full(1, penalty * network.output_bias))
     return np.concatenate(jacobians, axis=1), np.concatenate(penalty_gradients)

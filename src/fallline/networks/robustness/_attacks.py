@@ -105,7 +105,7 @@ def guided_objective(
 ) -> Float[Array, " rows"]:
     """Return the objective of PGD. Its gradient does not point out of the box, where a step would waste its length."""
     lower, upper = box
-    x = cast(Array, _block_outward_gradient(x, x <= lower, x >= upper))
+    x = cast(Array, _block_outward_gradient(x, x <= lower, x >= upper))  # pyright: ignore[reportCallIssue]
     return attack_objective(loss, scores, source_scores, y, x, targets)
 
 

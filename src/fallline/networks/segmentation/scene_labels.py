@@ -99,7 +99,7 @@ def choose_held_out_mask(
     is_held_out = np.zeros(labels.shape, bool)
     for label in range(1, labels.max() + 1):
         patch_numbers, patch_count = ndimage.label(labels == label)  # type: ignore[misc]
-        patch_sizes = np.bincount(patch_numbers.ravel())  # patch 0 is the background
+        patch_sizes = np.bincount(patch_numbers.ravel())  # patch 0 is the background  # pyright: ignore[reportArgumentType]
         pixel_budget = max_fraction * patch_sizes[1:].sum()
 
         chosen_patches = []

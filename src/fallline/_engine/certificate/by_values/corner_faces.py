@@ -104,7 +104,7 @@ def _find_edges(limits: ActiveLimits, random: np.random.Generator) -> _Edges:
     edges: dict[bytes, np.ndarray] = {}
     for _ in range(1 if rank == len(normals) else _MAX_BASES):
         # Pivoting picks independent limits, and random weights make it pick other ones each time.
-        pivots = qr(normals.T * random.lognormal(size=len(normals)), mode="r", pivoting=True)[-1]
+        pivots = np.asarray(qr(normals.T * random.lognormal(size=len(normals)), mode="r", pivoting=True)[-1], int)
         for edge in np.linalg.pinv(normals[pivots[:rank]]).T:
             edge /= np.linalg.norm(edge)
             if np.all(normals @ edge >= -_ZERO):

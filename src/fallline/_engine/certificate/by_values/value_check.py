@@ -180,7 +180,7 @@ def _is_degenerate_corner(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     if not (is_corner and is_small and neighborhood.problem.objective.function.uses_differences):
         return False
 
-    point = ray.point_in_bounds(_PROBED_DISTANCES.min())
+    point = ray.point_in_bounds(float(_PROBED_DISTANCES.min()))
     predicted_change = float(gradient @ (point - neighborhood.x))
     max_remainder = _MAX_RELATIVE_REMAINDER * abs(predicted_change)
 
