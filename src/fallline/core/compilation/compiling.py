@@ -34,7 +34,6 @@ __all__ = ["AdaptiveEffortJit", "QuickCompileJit", "jit_adaptive_effort", "jit_r
 _MAX_QUICK_COORDINATES = 64  # with up to so many coordinates, compiling takes longer than computing
 
 _FAST_COMPILE_OPTIONS = {
-    "xla_cpu_use_fusion_emitters": False,
     "xla_llvm_disable_expensive_passes": True,
     "xla_cpu_parallel_codegen_split_count": 1,  # splitting a small program costs more than it gains
 }
