@@ -136,8 +136,5 @@ def _start_worker(version: Version, action: str, file: Path, optimize: bool) -> 
         "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
         "JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES": "-1",
     }
-    if metadata.version("jaxlib").startswith("0.10."):
-        flags = "--xla_cpu_use_fusion_emitters=false --xla_cpu_parallel_codegen_split_count=1"
-        environment.setdefault("XLA_FLAGS", flags)
     command = [sys.executable, "-m", "scripts.compare.worker", action, str(file)]
     return subprocess.run(command, cwd=Path(__file__).parents[2], env=environment, check=False)
