@@ -881,3 +881,15 @@ def test_small_entries_do_not_make_the_symmetry_of_large_factors_a_valley_in_jit
         random = np.random.default_rng(seed)
         matrix = 1000 * (np.outer(*random.normal(size=(2, 10))) + 0.001 * random.normal(size=(10, 10)))
         assert solve(matrix, random.normal(size=(20, 1)))[0]
+
+
+def test_a_step_that_has_left_the_data_is_no_success_in_jit(x32):
+    def step(p, t, xp):
+        return p[0] / (1 + xp.exp(-p[1] * (t - p[2]))) + p[3]
+
+    times = np.linspace(0, 20, 50)
+    solve = fit_in_jit(step, times, [1.0, 1, 10, 0])
+    for true in ([50, 0.7, 9, 25_000], [3000, 0.2, 25, 2400]):
+        solution = solve(step(true, times, np))
+        assert not solution.success or solution.x[2] == pytest.approx(true[2], rel=0.05)
+    assert solve(step([2, 0.7, 9, 1], times, np)).success

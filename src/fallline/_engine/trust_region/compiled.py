@@ -124,10 +124,7 @@ class TrustRegion(Solver):
         return self._step(problem, state)
 
     def _step(self, problem: Problem, state: TrustRegionState) -> TrustRegionState:
-        """Take one trust-region step, and return the next state.
-
-        A small problem has a dense model in its state. A large problem uses truncated conjugate gradients instead.
-        """
+        """Take one trust-region step, and return the next state."""
         oracle = TracedOracle(problem, state.x)
         box = self.box
         old = _iterate_from_state(state)

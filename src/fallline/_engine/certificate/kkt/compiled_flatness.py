@@ -178,7 +178,7 @@ class _EndOfRun:
             return self._value_within_bounds(mirrored) < state.value - self.negligible
 
         def is_no_symmetry(_: Array) -> Array:
-            valley = Valley(self.oracle, state, self.box, self.suspects, has_grown)
+            valley = Valley(self.oracle, state, self.box, self.suspects, has_grown, has_lost_effect[self.suspects])
             return valley.has_sloping_floor(self.start) | valley.can_do_without(growths[self.suspects] > MIN_GROWTH)
 
         # Along a symmetry, such as that of collinear columns, the terms stay about as large as the data that they fit.

@@ -23,17 +23,19 @@ _ZERO_SHARE = 1e-6  # Hardly any entry of a factor has less, unlike the width of
 
 
 class Valley:
-    """The flat directions of the variables with the indices `suspects`, of which `has_grown` is a mask.
+    """The flat directions of the variables with the indices `suspects`, of which `has_grown` and `is_idle` are masks.
 
-    All vectors are in `units` that give the Hessian a unit diagonal. A variable that cannot move has the unit 0.
+    All vectors are in `units` that give the Hessian a unit diagonal. A variable that is idle or held has the unit 0.
     """
 
-    def __init__(self, oracle: TracedOracle, state: TrustRegionState, box: Box, suspects: Array, has_grown: Array):
-        self.oracle, self.box, self.suspects, self.has_grown = oracle, box, suspects, has_grown
+    def __init__(
+        self, oracle: TracedOracle, state: TrustRegionState, box: Box, suspects: Array, has_grown: Array, is_idle: Array
+    ):
+        self.oracle, self.box, self.suspects, self.has_grown, self.is_idle = oracle, box, suspects, has_grown, is_idle
         self.x = trees.flatten(state.x)
         hessian = oracle.hessian(self.x, suspects)
         is_free = jnp.broadcast_to(box.is_free(self.x, state.gradient), self.x.shape)[suspects]
-        curvatures = jnp.where(is_free, jnp.abs(hessian.diagonal()), 0)
+        curvatures = jnp.where(is_free & ~is_idle, jnp.abs(hessian.diagonal()), 0)
         self.units = jnp.where(curvatures > 0, jax.lax.rsqrt(curvatures), 0)
         scaled_hessian = jnp.nan_to_num(self.units[:, None] * hessian * self.units)
         self.eigenvalues, self.eigenvectors = jnp.linalg.eigh(scaled_hessian)
@@ -51,7 +53,7 @@ class Valley:
     def has_sloping_floor(self, start: Array) -> Array:
         """Return whether the gradient shows a slope along the floor, which may be far too small for the values.
 
-        It is also measured with the other variables back at the `start`, if they have changed their order of magnitude.
+        It is also measured with the other variables back at the `start`, if they are idle or far from their size there.
         A symmetry stays level there, unlike the valley of an amplitude and an offset, which needs a rate near 0.
         """
         eps = self.oracle.machine_epsilon
@@ -68,7 +70,7 @@ class Valley:
         noise = _MIN_SLOPE * jnp.ptp(slopes[_FLOOR_STEPS:], axis=0)
         is_sloping = jnp.abs(slopes[_FLOOR_STEPS:].mean(0)) > noise
 
-        is_restored = (jnp.abs(jnp.log10(jnp.abs(floor / start))) > 1)[self.suspects] & ~self.is_loose
+        is_restored = (jnp.abs(jnp.log10(jnp.abs(floor / start))) > 1)[self.suspects] & ~self.is_loose | self.is_idle
         far_point = floor.at[self.suspects].set(jnp.where(is_restored, start[self.suspects], floor[self.suspects]))
         far_slopes = jnp.where(self.projector.diagonal() > _ZERO_SHARE, self._compute_slopes(far_point), 0)
         leakage = _MIN_FLAT_SHARE**0.5 * jnp.linalg.norm(far_slopes)  # A symmetry may move the restored ones a little.
