@@ -122,8 +122,9 @@ def _correct_direction(problem: HostProblem, x: np.ndarray, value: float, split:
     for _ in range(_CORRECTIONS):
         gradient = problem.objective.gradient(problem.clip_to_bounds(x + _FAR_DISTANCE * direction))
         corrected = direction - split.pseudo_inverse @ gradient / _FAR_DISTANCE
-        if np.isfinite(corrected).all() and rise_at(_FAR_DISTANCE * corrected) <= _MAX_RISE_RATIO * inward_rise:
-            direction = corrected
+        if not (np.isfinite(corrected).all() and rise_at(_FAR_DISTANCE * corrected) <= _MAX_RISE_RATIO * inward_rise):
+            break
+        direction = corrected
 
     # A ray that just misses the origin leaves a symmetry of scale gradually too, but only close to the origin.
     early_rise = rise_at((_REMAINING_FRACTION - 1) * direction)
