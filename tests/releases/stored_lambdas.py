@@ -2,7 +2,8 @@
 
     PYTHONPATH=<a checkout>/src python tests/releases/stored_lambdas.py tests/releases/files/<commit>_lambdas
 
-Each file's name begins with the version of Python that wrote it.
+Each file's name begins with the version of Python that wrote it. Code objects record their files, so run the
+script, the checkout and the environment from a neutral folder.
 """
 
 import pickle
