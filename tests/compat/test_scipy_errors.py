@@ -103,8 +103,6 @@ def test_workers_get_a_function_that_can_be_pickled_and_their_calls_count():
     def workers(function, points):
         return list(map(pickle.loads(pickle.dumps(function)), points))  # as `multiprocessing.Pool.map`
 
-    if "workers" not in scipy.optimize.show_options("minimize", "L-BFGS-B", disp=False):
-        pytest.skip("this SciPy has no option `workers`")
     plain = fs.minimize(rosen, [0.0, 0.0], method="L-BFGS-B")
     result = fs.minimize(rosen, [0.0, 0.0], method="L-BFGS-B", options={"workers": workers})
     assert result.success

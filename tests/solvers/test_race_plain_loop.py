@@ -115,9 +115,8 @@ FACTORIES = {
     "shrunk": partial(Shrunk, lr=0.1),
     "extragradient": partial(Extragradient, lr=0.1),
     "reflected": partial(Reflected, lr=0.1, momentum=0.5),
+    "Muon": muon_and_adam,
 }
-if hasattr(optim, "Muon"):  # since PyTorch 2.9
-    FACTORIES["Muon"] = muon_and_adam
 
 
 def train_plainly(model, factory, steps):
