@@ -115,6 +115,27 @@ def test_a_loss_without_targets_needs_no_gain_on_a_constant():
     assert run(reconstruction, np.zeros((3, 3), np.float32), X, LABELS)[0].success
 
 
+@pytest.mark.parametrize("library", ["jax", "torch"])
+def test_the_mean_of_unlike_nodes_succeeds_only_if_it_is_trained(library):
+    loss, model = lambda mean, rows: ((rows - mean) ** 2).sum(1), np.zeros(4, np.float32)
+    if library == "torch":
+        torch = pytest.importorskip("torch")
+        loss, model = lambda mean, rows: ((rows - mean[0]) ** 2).sum(1), torch.nn.ParameterList([torch.zeros(4)])
+
+    def fit(step_size):
+        method = fed_avg(step_size, local_steps=5)
+        return run(loss, model, X + 1, np.float32(6 * LABELS), method=method, wrap=np.column_stack)[0]
+
+    assert "no minimum" in fit(1e-4).shortfalls[0]
+    assert fit(0.1).success
+
+
+def test_a_private_run_is_no_success_since_the_nodes_compare_no_constant():
+    loss, model = linear("jax", 1, squares, squares)
+    fit, _, _ = run(loss, model, X, NOISE, method=fd.diff2(1.0, rounds=4))
+    assert fit.mean_loss < fit.losses_before.mean() and "not compared with a constant" in fit.shortfalls[0]
+
+
 def test_nodes_shuffle_the_targets_of_one_table():
     torch = pytest.importorskip("torch")
 

@@ -1,7 +1,9 @@
 """The ε that a run prints is true by default."""
 
+import jax
 import numpy as np
 import pytest
+from scipy.special import ndtr
 
 from fallline import InputError, minimize
 from fallline import distributed as fd
@@ -9,6 +11,7 @@ from fallline.distributed._bias_search import find_output_bias
 from fallline.federated import Clients, train
 from fallline.federated._deployment.agreement import Agreement, NodeMessage
 from fallline.federated._deployment.node import handle_message
+from fallline.federated._training import private_gain
 
 CLIENTS = [np.arange(30) % 2 * 1.0, np.arange(20) % 3 * 0.5]
 
@@ -101,6 +104,46 @@ def test_a_private_network_learns_targets_far_from_zero(means):
     fit = train(loss, start, [(features, targets)], fd.diff2(), rounds=40, key=0)
     assert fit.success and loss(fit.x, (features, targets)).mean() < 0.1
     assert "ε = 3 " in str(fit) and fit.calls.value == 0
+
+
+def squares(weights, batch):
+    return (batch[0] @ weights - batch[1]) ** 2 / 2
+
+
+def regression(slope, size=2000):
+    """Return rows with a column of ones, whose targets have the mean 1.5."""
+    random = np.random.default_rng(0)
+    features = np.float32(np.c_[random.standard_normal((size, 2)), np.ones(size)])
+    return features, 1.5 + slope * features[:, 0] + random.standard_normal(size, np.float32)
+
+
+@pytest.mark.slow
+def test_a_private_model_that_has_learned_only_the_constant_is_no_success():
+    def run(slope, **options):
+        return train(squares, np.zeros(3), [regression(slope)], fd.diff2(), key=0, **options)
+
+    on_noise = run(0)
+    assert on_noise.x == pytest.approx([0, 0, 1.5], abs=0.2) and "noisy vote" in on_noise.shortfalls[0]
+    assert run(1).success
+    assert "Pass held_out" in run(1, held_out=0).shortfalls[0]
+    assert "hold out at least 24 rows" in run(1, held_out=[regression(1, 23)]).shortfalls[0]
+
+
+@pytest.mark.slow
+def test_the_vote_has_the_noise_that_its_epsilon_needs(monkeypatch):
+    """At ε = 3 and δ = 10⁻⁵, a sum with the sensitivity 1 needs the deviation 1.39. There are then 12 groups."""
+    groups = []
+
+    def vote(_compute_loss, group):
+        groups.append(group[0])
+        return len(groups) % 12 < 7
+
+    monkeypatch.setattr(private_gain, "_beats_constants", vote)
+    rows = [(np.arange(30), np.zeros(30))]
+    method = fd.diff2()
+    failures = [private_gain.explain_private_gain(method, None, None, rows, jax.random.key(i)) for i in range(400)]
+    assert np.unique(groups[:12]).size == np.size(groups[:12]) == 24
+    assert failures.count(()) / 400 == pytest.approx(ndtr(1 / 1.39), abs=0.05)
 
 
 def test_the_slope_of_an_activation_is_not_taken_for_the_output_bias():

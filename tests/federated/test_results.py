@@ -1,5 +1,6 @@
 """The figures of a result: the constant prediction, the bytes, and the last record."""
 
+import functools
 import itertools
 import math
 import re
@@ -197,6 +198,50 @@ def test_a_module_on_one_table_succeeds_only_with_a_signal(kind, torch):
 
     assert succeeds(inputs[:, 0] > 0)
     assert not succeeds(rng.integers(0, 2, 600))
+
+
+def unsupervised_loss(kind, namespace, weights, rows):
+    if kind == "PCA":
+        return ((rows - rows @ weights.T @ weights) ** 2).sum(1)
+    distances = ((rows[:, None] - weights) ** 2).sum(2)
+    return distances[:, 0] if kind == "mean" else namespace.amin(distances, 1)
+
+
+@pytest.mark.parametrize("kind", ["mean", "PCA", "k-means"])
+@pytest.mark.parametrize("library", ["jax", "torch"])
+def test_an_unsupervised_model_succeeds_only_if_it_is_trained(library, kind, request):
+    """The rows lie around two centers, with a variance of 0.01 in each of six columns."""
+    centers = np.eye(2, 6, dtype=np.float32)
+    rows = np.tile(centers, (200, 1)) + 0.1 * np.random.default_rng(0).standard_normal((400, 6), np.float32)
+    minimum = {"mean": 0.56, "PCA": 0.04, "k-means": 0.06}[kind]
+    model = 0.3 * centers + 0.05
+    loss = array_loss = functools.partial(unsupervised_loss, kind, jax.numpy)
+    if library == "torch":
+        torch = request.getfixturevalue("torch")
+        array_loss = functools.partial(unsupervised_loss, kind, torch)
+        loss, model = lambda module, rows: array_loss(module[0], rows), torch.nn.ParameterList([torch.tensor(model)])
+
+    def run(step_size):
+        return train(loss, model, np.split(rows, [100]), fed_avg(step_size, local_steps=3), rounds=15)
+
+    assert not run(1e-12).success
+    assert "no minimum" in run(1e-4).shortfalls[0]
+    trained = run(0.1)
+    assert trained.success and trained.mean_loss == pytest.approx(minimum, rel=0.15)
+
+
+def test_a_random_autoencoder_that_beats_shuffled_rows_is_no_success(torch):
+    model = torch.nn.Sequential(torch.nn.Linear(6, 1), torch.nn.Linear(1, 6))
+    for layer in model:
+        torch.nn.init.constant_(layer.weight, 0.1)
+        torch.nn.init.constant_(layer.bias, -0.5)
+    rows = 4 * X[:, :1] - 2 + 0.1 * X
+
+    def run(step_size):
+        return train(lambda model, rows: mean_square(model, (rows, rows)), model, [rows], fed_avg(step_size), rounds=5)
+
+    assert "no minimum" in run(1e-5).shortfalls[0]
+    assert run(0.1).success
 
 
 def test_a_mean_needs_no_gain():

@@ -19,14 +19,17 @@ def test_a_small_network_learns_when_the_noise_is_slight(form, options):
     pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
     pixels = pixels.float() / 16
     clients = [(pixels[part::3], labels[part::3]) for part in range(2)]
+    held_out = None
     if form == "loaders":
         clients = [data.DataLoader(data.TensorDataset(*rows), batch_size=64) for rows in clients]
+        held_out = [data.DataLoader(data.TensorDataset(pixels[part::6], labels[part::6]), 64) for part in (2, 5)]
     model = torch.nn.Sequential(torch.nn.Linear(64, 32), torch.nn.ReLU(), torch.nn.Linear(32, 10))
 
     def loss(model, batch):
         return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
 
-    trained = fl.federated.train(loss, model, clients, fl.distributed.diff2(epsilon=50, **options), rounds=60, key=0)
+    method = fl.distributed.diff2(epsilon=50, **options)
+    trained = fl.federated.train(loss, model, clients, method, rounds=60, held_out=held_out, key=0)
     assert (trained.x(pixels[2::3]).argmax(1) == labels[2::3]).float().mean() > 0.85
     assert trained.success
     assert "not measured" in str(trained) and "ε = 50 " in str(trained)

@@ -76,7 +76,7 @@ def train(
       Loaders make their own batches. A private method ignores both, and reads a `DataLoader` into memory.
     - `held_out`: the fraction of each client's rows kept for testing, the same rows for every key; or a list like
       `clients` with rows for testing. By default 0.2, and nothing for loaders, which take no fraction.
-      Without such rows, a model that could memorize its training rows has no `success`.
+      Without such rows, a private run has no `success`, nor has a model that could memorize its training rows.
     - `weights`: as for `Clients`. By default `"size"`, or `"equal"` for methods that know no weights.
     - `key`: of `jax.random`, or a seed. By default 0; for a private method, a secret one from the operating system.
     - `evaluate`: whether losses are computed, for the history and on the held-out rows. By default they are, except

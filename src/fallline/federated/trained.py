@@ -36,7 +36,7 @@ class Trained(Result):
     - `losses`: the mean loss of each client on its held-out rows, shape `(clients,)`; NaN for a client without any.
       `losses_before`: the same for `x0`. If nothing was held out (`is_tested` is False), both are on the training rows.
       Unless `is_evaluated`, as by default for a private method, all are NaN, and `success` rests on no exact loss.
-      A private method then judges its run by its noisy gradients.
+      A private method then judges its run by its noisy gradients, and by a noisy vote of the held-out rows.
     - `left_out`: for each client that ever sent NaN or nothing, how often.
     - `status`, `history`, `calls`, `state`: as in a `Solution`. A step is a round, and the history has training losses.
     - `remarks`: what else the method has to say.
@@ -44,7 +44,7 @@ class Trained(Result):
       has these sentences and more. `quality` has `mean_loss` beside `baseline`, which is that of a constant
       prediction: the model is fitted to a sample of the training rows, all with one input. Without derivatives, or
       after a short run of a large model, it is the best of a few of the model's own predictions. For a loss without
-      separate targets, `quality` has the loss of `x0` instead, and there is no success unless a row is one number.
+      separate targets, `quality` has the loss of `x0` instead.
     - `variables`: the change of variables that was measured. `state.x` and `state.models` are the model's; what the
       method remembers beside them is in the variables z of its steps, and `variables(z)` is the model's arrays.
     """

@@ -38,7 +38,8 @@ from .._training.constant_fit import (
     repeat_row,
     unflatten_arrays,
 )
-from .._training.shuffling import UNMEASURED, ShuffleTest, run_shuffle_test
+from .._training.extrapolation import TRIAL_COUNT, TrialModel, compute_trial_losses, explain_unfinished_fit
+from .._training.shuffling import UNMEASURED, ShuffleTest, Unshuffled, run_shuffle_test
 from .agreement import Agreement, NodeMessage
 from .messenger import Messenger
 from .replies import as_number
@@ -108,7 +109,10 @@ class NodeBaseline:
             "has_classes": has_class_targets(self._site.list_columns()),
         }
         has_targets = bool(report) and report["spread"] > ROUNDING * abs(report["constant"])
-        return header if has_targets else header | self._test_by_shuffling(model, statistics)
+        if has_targets:
+            return header
+        on_training_rows = NodeBaseline(self._agreement, self._site, is_held_out=False)
+        return header | self._test_by_shuffling(model, statistics) | on_training_rows._extrapolate(model, statistics)
 
     def _test_by_shuffling(self, model: PyTree, statistics: PyTree) -> dict[str, object]:
         """Report the permutation test, or that the model needs none."""
@@ -121,9 +125,19 @@ class NodeBaseline:
                 functools.partial(self._mean_loss, model, statistics),
                 lambda x, row: self._site.compute_batch_loss(x, row, self._agreement.user_model.statistics),
             )
-        if test is None:
-            return {"needs_no_gain": True}
+        if isinstance(test, Unshuffled):
+            return {"centered_loss": test.constant}
         return dict(zip(_SHUFFLE_FIELDS, (*test, sum(self._sizes)), strict=True))
+
+    def _extrapolate(self, model: PyTree, statistics: PyTree) -> dict[str, object]:
+        """Report the losses of the trial models, unless the rows are too few."""
+        if sum(self._sizes) < MIN_REPORTED_ROWS:
+            return {"has_few_rows": True}
+
+        def compute_loss(trial: TrialModel) -> float:
+            return self._mean_loss(trial(self._agreement.x, model), statistics, self._batches)
+
+        return {"trial_losses": compute_trial_losses(compute_loss)}
 
     def _compare_with_constant(self, model: PyTree, statistics: PyTree) -> dict[str, float]:
         """Describe the node's own best constant. The report is empty if there is none."""
@@ -310,12 +324,14 @@ def explain_missing_gain(messenger: Messenger, answers: Mapping[int, NodeMessage
 
 
 def _explain_shuffle_tests(messenger: Messenger, headers: Mapping[int, Mapping[str, object]]) -> tuple[str, ...]:
-    """Pool the nodes' permutation tests, and return a sentence if chance explains the gain."""
+    """Pool the nodes' permutation tests and extrapolations, and return a sentence if either fails."""
     tested = [header for header in headers.values() if not header.get("has_few_rows")]
     if not tested:
         return (_TOO_FEW_ROWS,)
-    if all(header.get("needs_no_gain") for header in tested):
-        return ()
+    trial_losses = _pool_trial_losses(headers, messenger.party.problem.weights)
+    if all("centered_loss" in header for header in tested):
+        constants = np.array([as_number(header["centered_loss"]) for header in tested], float)
+        return explain_unfinished_fit(trial_losses, Unshuffled(float(constants.min())))
 
     numbers = np.array([[as_number(header.get(name)) for name in _SHUFFLE_FIELDS] for header in tested], float)
     losses, shuffled_losses, deviations, rows = numbers[np.isfinite(numbers).all(1) & (numbers[:, -1] >= 1)].T
@@ -328,7 +344,21 @@ def _explain_shuffle_tests(messenger: Messenger, headers: Mapping[int, Mapping[s
     shapes = [leaf.shape for leaf in jax.tree.leaves(messenger.state.x)]
     copies = len(tested) if any(header.get("is_personal") for header in tested) else 1
     is_held_out = all(header.get("is_held_out") for header in tested)
-    return test.explain_failure(shapes, copies, sum(messenger.sizes[i] for i in headers), is_held_out=is_held_out)
+    failures = test.explain_failure(shapes, copies, sum(messenger.sizes[i] for i in headers), is_held_out=is_held_out)
+    return failures or explain_unfinished_fit(trial_losses, test)
+
+
+def _pool_trial_losses(headers: Mapping[int, Mapping[str, object]], weights: PyTree) -> list[float]:
+    """Average the nodes' losses of the trial models as the training does. They are NaN if no node has sent all."""
+    total = np.zeros(TRIAL_COUNT)
+    total_weight = 0.0
+    with np.errstate(over="ignore", invalid="ignore"):  # A node may report any float.
+        for client, header in headers.items():
+            losses = header.get("trial_losses")
+            if isinstance(losses, list) and len(losses) == TRIAL_COUNT:
+                total += float(weights[client]) * np.array([as_number(loss) for loss in losses], float)
+                total_weight += float(weights[client])
+        return (total / total_weight).tolist()
 
 
 def _choose_candidate(headers: Iterable[Mapping[str, object]]) -> int:

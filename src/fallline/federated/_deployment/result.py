@@ -10,6 +10,7 @@ from ...core.objectives.model_state import Statistics
 from ...core.results.status import Status
 from ...core.running.privacy import privacy_caveats
 from ...distributed.diff2 import explain_unfinished_descent
+from .._training.private_gain import NOT_COMPARED
 from ..trained import Trained
 from .agreement import NodeMessage
 from .baseline import explain_missing_gain, may_compare
@@ -46,6 +47,8 @@ def build_result(
         failure_reasons += explain_missing_gain(messenger, answers)
     if not agreement.is_evaluated:
         failure_reasons += explain_unfinished_descent(messenger.party.method, messenger.party.problem, state)
+    if agreement.method.is_private and not failure_reasons:
+        failure_reasons.append(NOT_COMPARED)
 
     nodes_used_own_statistics = running_statistics is not None and agreement.statistics == "local"
     nodes_used_own_models = any(answer.header.get("is_personal") for answer in answers.values())

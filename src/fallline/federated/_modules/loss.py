@@ -79,9 +79,7 @@ class ModuleLoss:
         if not callable(function):
             raise InputError("loss", got=type(function).__name__, expected=_EXPECTED_LOSS)
         if any(isinstance(part, import_torch().jit.ScriptModule) for part in module.modules()):
-            raise InputError(
-                "x0", got="a module with TorchScript", expected="the module before torch.jit.script or trace"
-            )
+            raise InputError("x0", got="a module with TorchScript", expected="the module from which it was made")
         self.function = function
         self.module = module
         with locking_module(module):  # another thread may have borrowed it

@@ -27,8 +27,9 @@ from .._training.assessment import (
     has_class_targets,
 )
 from .._training.constant_fit import SPREAD_ROWS
+from .._training.extrapolation import TrialModel, compute_trial_losses, explain_unfinished_fit
 from .._training.result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
-from .._training.shuffling import ShuffleTest, run_shuffle_test
+from .._training.shuffling import ShuffleTest, Unshuffled, run_shuffle_test
 from ..clients import take_rows
 from ..trained import Trained, mean_ignoring_nan
 from .client import ModuleClient
@@ -226,11 +227,15 @@ def _check_training_loss(
     shapes = [tensor.shape for tensor in simulation.loss.x.values()]
     copies = len({id(weights_of(client)) for client in clients})
 
+    def estimate_trial(trial: TrialModel) -> float:
+        return estimate(lambda client: trial(simulation.loss.x, weights_of(client)))
+
     if constant is None:
         if failures := explain_loss_failure(final_loss, initial_loss, None):
             return failures
         test = _test_by_shuffling(simulation, models, is_personal=copies > 1)
-        return test.explain_failure(shapes, copies, rows, is_held_out=bool(simulation.test_data)) if test else ()
+        failures = test.explain_failure(shapes, copies, rows, is_held_out=bool(simulation.test_data))
+        return failures or explain_unfinished_fit(compute_trial_losses(estimate_trial), test)
 
     constant_loss = _estimate_constant_loss(simulation, models, constant)
     ablated_loss = None if constant.weights is None else estimate(weights_of, constant.transform)
@@ -244,7 +249,9 @@ def _check_training_loss(
     return explain_chance_gain(training, held_out, shapes, copies, spread, has_classes=has_classes)
 
 
-def _test_by_shuffling(simulation: Simulation, models: Sequence[Model], *, is_personal: bool) -> ShuffleTest | None:
+def _test_by_shuffling(
+    simulation: Simulation, models: Sequence[Model], *, is_personal: bool
+) -> ShuffleTest | Unshuffled:
     """Run the permutation test on a sample of the held-out rows, or else of the training rows."""
     loss = simulation.loss
     sources = simulation.test_data or simulation.training_data

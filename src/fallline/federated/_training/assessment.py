@@ -172,7 +172,7 @@ def find_failure_reasons(
             tolerated_decrease = _START_GAIN_TOLERANCE * (start_value - best_value)
         else:
             tolerated_decrease = _gain_tolerance(setup.method, sample) * (trivial_value - best_value)
-        if _is_clearly_above(final_value, best_value, tolerated_decrease):
+        if is_clearly_above(final_value, best_value, tolerated_decrease):
             decrease = f"{final_value:.4g} to {best_value:.4g}"
             return (f"no minimum: one step on all clients' data lowers the training loss {decrease}",)
 
@@ -250,6 +250,11 @@ def find_overfitting(final_losses: np.ndarray, initial_losses: np.ndarray) -> tu
     if np.mean(increases) <= stdtrit(len(increases) - 1, _OVERFITTING_CONFIDENCE) * standard_error:
         return ()
     return ("the clients' models are worse than the initial one on held-out rows: couple or regularize them more",)
+
+
+def compute_training_loss(problem: Clients, z: PyTree, *, is_personal: bool) -> float:
+    """Compute the training loss of one model, on a subsample of large data, or that of stacked personal models."""
+    return float(_training_loss(problem if is_personal else _subsample_large_data(problem, z), z, is_personal))
 
 
 def _subsample_large_data(problem: Clients, z: PyTree) -> Clients:
@@ -339,7 +344,7 @@ def explain_loss_failure(
     # A start that is already good may get slightly worse: by a small fraction of its lead over the constant prediction.
     trivial = _lowest_known(constant, ablated)
     allowed_rise = 0 if trivial is None else _GAIN_TOLERANCE * (trivial - start)
-    if _is_clearly_above(value, start, allowed_rise):
+    if is_clearly_above(value, start, allowed_rise):
         return (f"the training loss rose from {start:.4g} to {value:.4g}: the step size may be too large",)
 
     for name, other in {"a constant prediction": constant, "the same model on a constant input": ablated}.items():
@@ -371,7 +376,7 @@ def list_data_warnings(causes: Causes, advice: str | None, *, has_failed: bool) 
     return tuple(doubts)
 
 
-def _is_clearly_above(value: float, other: float, allowed: float) -> bool:
+def is_clearly_above(value: float, other: float, allowed: float) -> bool:
     """Whether a loss exceeds another by more than both the relative tolerance and the amount `allowed`."""
     return value - other > np.fmax(_LOSS_TOLERANCE * abs(other), allowed)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 import operator
 from collections.abc import Callable
 from typing import NamedTuple, cast
@@ -29,7 +30,7 @@ from ...core.running._metric_log import MetricLog
 from ...core.running.options import LoopOptions
 from ...core.tracing._cpu_rewrites import optimized_for_cpu
 from ...distributed._lasso.node_problems import LinearLoss
-from ...distributed.diff2 import explain_unfinished_descent
+from ...distributed.diff2 import Diff2, explain_unfinished_descent
 from ...distributed.network_lasso import NetworkLasso
 from ...distributed.protocol.federation import Federation
 from ...distributed.protocol.method import Answer, Method
@@ -38,10 +39,12 @@ from .._modules.rounds import DEFAULT_RECORD_INTERVAL
 from ..clients import Clients, SealedClients, count_examples, take_rows
 from ..conditioning import ConditionedSetup, Sample, condition_problem, draw_row_sample, is_small_model
 from ..trained import Trained, mean_ignoring_nan
-from .assessment import Gain, explain_held_out_failure, find_failure_reasons, find_overfitting
+from .assessment import Gain, compute_training_loss, explain_held_out_failure, find_failure_reasons, find_overfitting
 from .client_data import ClientData
 from .constant_fit import MAX_FITTED_ROWS
+from .extrapolation import TrialModel, compute_trial_losses, explain_unfinished_fit
 from .jax_constant import ConstantModel, find_constant_models
+from .private_gain import explain_private_gain
 from .restarts import read_step_size, refuse_other_privacy_plan, start_in_jax
 from .result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from .shuffling import MIN_SHUFFLED_ROWS, run_shuffle_test
@@ -114,7 +117,12 @@ def train_in_jax(
     )
 
     if is_evaluated and not constants and not failure_reasons:
-        failure_reasons = _test_by_shuffling(user_model, data, models)
+        failure_reasons = _test_without_constant(
+            user_model, data, models, plan.conditioning, answer_in_solver_variables
+        )
+    if isinstance(plan.solver, Diff2) and not is_evaluated and not failure_reasons:
+        test_rows = list(itertools.compress(data.testing, data.is_finite))
+        failure_reasons = explain_private_gain(plan.solver, problem, models.common, test_rows, key)
 
     data_warnings = ()
     if is_evaluated:
@@ -443,8 +451,10 @@ def _select_tested_clients(data: ClientData, models: _Models) -> tuple[np.ndarra
     return clients, models._replace(personal=personal, personal_statistics=statistics)
 
 
-def _test_by_shuffling(user_model: UserModel, data: ClientData, models: _Models) -> tuple[str, ...]:
-    """Run the permutation test on a sample of the rows that test the models. Return a sentence if it fails."""
+def _test_without_constant(
+    user_model: UserModel, data: ClientData, models: _Models, setup: ConditionedSetup, answer: Answer
+) -> tuple[str, ...]:
+    """Test the models by shuffling and by extrapolation. The `answer` has them in the variables of the steps."""
     clients, models = _select_tested_clients(data, models)
     tables = [(data.testing if data.has_test_rows else data.training)[client] for client in clients]
     stride = max(sum(map(count_examples, tables)) // max(MAX_FITTED_ROWS, MIN_SHUFFLED_ROWS * len(clients)), 1)
@@ -463,7 +473,17 @@ def _test_by_shuffling(user_model: UserModel, data: ClientData, models: _Models)
     sizes = data.loaders.sizes if data.loaders else list(map(count_examples, data.training))
     copies = 1 if models.personal is None else len(clients)
     rows = sum(sizes) if all(sizes) else 0
-    return test.explain_failure(shapes, copies, rows, is_held_out=data.has_test_rows) if test else ()
+    failures = test.explain_failure(shapes, copies, rows, is_held_out=data.has_test_rows)
+    if failures:
+        return failures
+
+    is_personal = answer.personal is not None
+    trained = answer.personal if is_personal else answer.common
+
+    def compute_trial_loss(trial: TrialModel) -> float:
+        return compute_training_loss(setup.problem, trial(setup.start, trained), is_personal=is_personal)
+
+    return explain_unfinished_fit(compute_trial_losses(compute_trial_loss), test)
 
 
 def _pose_test_problem(user_model: UserModel, client_rows: list[PyTree], batch_size: int | None) -> Clients:

@@ -4,11 +4,13 @@ Such data are one table, the inputs of an autoencoder, or tokens that the loss s
 targets is shuffled over the rows. A model that has learned no relation between the columns then has the same loss.
 
 The targets are the columns that the loss still depends on when the model's matrices are 0. If that loss is a sum over
-all columns, a model of one layer needs no gain: a mean, or centers of clusters, are right for independent columns too.
+all columns, a model of one layer is tested only by `extrapolation`: a mean, or centers of clusters, are right for
+independent columns too.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -60,6 +62,19 @@ class ShuffleTest(NamedTuple):
         )
 
 
+class Unshuffled(NamedTuple):
+    """Stands for the test of a model that may be right for independent columns.
+
+    `constant` is the loss of the model 0 on centered rows, which for least squares is that of the rows' mean.
+    """
+
+    constant: float
+
+    def explain_failure(self, *_model: object, is_held_out: bool) -> tuple[str, ...]:
+        """Return no sentence, since such a model needs no gain on shuffled rows."""
+        return ()
+
+
 UNMEASURED = ShuffleTest(np.nan, np.nan, np.nan)
 
 
@@ -69,8 +84,8 @@ def run_shuffle_test(
     weights: PyTree,
     compute_loss: Callable[[list[PyTree]], float],
     compute_probe_loss: Callable[[PyTree, PyTree], float],
-) -> ShuffleTest | None:
-    """Test a trained model on these batches. Return None if it needs no gain.
+) -> ShuffleTest | Unshuffled:
+    """Test a trained model on these batches. Shuffle nothing if it needs no relation between the columns.
 
     **Arguments:**
     - `owners`: the client of each batch if the models are personal. Then entries stay with their client.
@@ -89,7 +104,11 @@ def run_shuffle_test(
     has_sparse_inputs = any(array.ndim > 0 and not has_rows(array) for array in first.values())
     is_target = np.array([True]) if has_sparse_inputs else _find_targets(batches[0], path, weights, compute_probe_loss)
     if is_target is None:
-        return None
+        with contextlib.suppress(InputError):  # The loss may refuse negative entries.
+            if not is_discrete(dense[path]):  # Integers cannot hold centered rows.
+                centered = _replace_array(batches[0], path, dense[path] - dense[path].mean(0))
+                return Unshuffled(compute_probe_loss(arrays.zeros_like(weights), centered))
+        return Unshuffled(np.nan)
 
     batches = _limit_entries(batches, path)
     try:
@@ -141,7 +160,7 @@ def _generate_shuffles(
 def _find_targets(
     batch: PyTree, path: str, weights: PyTree, compute_loss: Callable[[PyTree, PyTree], float]
 ) -> np.ndarray | None:
-    """Return which columns of the array at `path` are targets, or None for a model that needs no gain.
+    """Return which columns of the array at `path` are targets, or None for a model that relates no columns.
 
     The probes are rows of ones and zeros, which are valid classes, and hide no column in the rounding of a larger one.
     """

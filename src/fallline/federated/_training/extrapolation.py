@@ -1,0 +1,77 @@
+"""Whether a model that has no constant prediction to beat, such as a mean or an autoencoder, has been trained.
+
+Its training loss is compared with that of the initial model x₀, of the model 0, and of the models x + t (x − x₀), which
+continue the run. After steps that were too short, x − x₀ is a direction of descent. The test needs no derivative.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+
+import jax
+import numpy as np
+from jaxtyping import PyTree
+
+from ...core.arrays import _arrays as arrays
+from .assessment import is_clearly_above
+from .constant_fit import ROUNDING
+from .shuffling import ShuffleTest, Unshuffled
+
+TrialModel = Callable[[PyTree, PyTree], PyTree]  # a function of the initial and the trained weights
+
+# The largest t finishes a run whose gain is just above rounding. One of them gains 64% of what a parabola allows.
+_EXTENSIONS = [4.0**exponent for exponent in range(-7, 10)]
+TRIAL_COUNT = 3 + len(_EXTENSIONS)  # The initial model, the trained one and 0 come first.
+
+_MAX_RISE = 10  # times the run's losses; longer extensions would only cost time, and overflow
+_NEGLIGIBLE_GAIN = 0.01  # of the loss; the start was then near a minimum, and a sample's noise can leave as much
+_REMAINING_GAIN = 0.2  # of the gain on a constant; with less left, principal components or clusters can be used
+_EXACT_FIT = 1e-9  # of the run's gain; a loss that is this near 0 can be lowered by a large factor to no purpose
+
+
+def compute_trial_losses(compute_loss: Callable[[TrialModel], float]) -> list[float]:
+    """Return the training losses of the initial model, the trained one, 0 and the extended runs; NaN where unknown."""
+
+    def extend(extension: float, start: PyTree, trained: PyTree) -> PyTree:
+        return jax.tree.map(lambda x0, x: x + extension * (x - x0), start, trained)
+
+    def try_loss(trial: TrialModel) -> float:
+        try:
+            return compute_loss(trial)
+        except Exception:  # The loss may refuse weights outside of its domain in any way.
+            return np.nan
+
+    start = try_loss(functools.partial(extend, -1))
+    final = try_loss(functools.partial(extend, 0))
+    losses = [start, final, try_loss(lambda _, trained: arrays.zeros_like(trained))]
+    for extension in _EXTENSIONS:
+        losses.append(try_loss(functools.partial(extend, extension)))
+        if not losses[-1] < _MAX_RISE * max(abs(start), abs(final)):
+            break
+    return losses + [np.nan] * (TRIAL_COUNT - len(losses))
+
+
+def explain_unfinished_fit(trial_losses: Sequence[float], test: ShuffleTest | Unshuffled) -> tuple[str, ...]:
+    """Return a sentence unless the results of `compute_trial_losses` show a trained model.
+
+    A model that has passed the permutation `test` may leave as much as it has gained there. Random weights gain little.
+    """
+    start, final, *others = trial_losses
+    gain = start - final
+    if not abs(gain) > ROUNDING * abs(final):
+        return (f"the training has not changed the loss {final:.4g}: raise the step size, unless x0 is a minimum",)
+
+    best = min([final, *filter(np.isfinite, others)])
+    if isinstance(test, Unshuffled):
+        gain_on_constant = np.minimum(test.constant - best, gain)
+        tolerated = np.fmax(_REMAINING_GAIN * gain_on_constant, _EXACT_FIT * gain)
+    else:
+        tolerated = test.shuffled_loss - test.loss
+    has_stopped_before_halfway = final - best > max(gain, tolerated, _NEGLIGIBLE_GAIN * abs(best))
+    if has_stopped_before_halfway or is_clearly_above(final, best, tolerated):
+        return (
+            f"no minimum: a longer step in the run's direction, or weights of 0, lower the training loss {final:.4g} "
+            f"to {best:.4g}: raise the step size, or take more rounds",
+        )
+    return ()
