@@ -160,7 +160,7 @@ def test_a_run_that_still_descends_or_oscillates_a_little_is_a_success(options, 
     features = random.normal(size=(20_000, 2))
     rows = features, features @ [2.0, -1.0] + 0.3 * random.normal(size=20_000)
 
-    fit = fl.federated.train(squared_errors, np.zeros(2), [rows], diff2(**options), rounds=rounds, held_out=0, key=1)
+    fit = fl.federated.train(squared_errors, np.zeros(2), [rows], diff2(**options), rounds=rounds, key=1)
 
     assert fit.success and squared_errors(fit.x, rows).mean() < 0.15 * squared_errors(np.zeros(2), rows).mean()
 
@@ -175,7 +175,7 @@ def test_success_on_a_real_table_agrees_with_the_exact_loss(is_standardized, res
     def loss(weights, batch):
         return optax.sigmoid_binary_cross_entropy(batch[0] @ weights, batch[1])
 
-    fit = fl.federated.train(loss, np.zeros(30), [(features, labels)], diff2(restart=restart), held_out=0, key=0)
+    fit = fl.federated.train(loss, np.zeros(30), [(features, labels)], diff2(restart=restart), key=0)
 
     # On raw columns the model swings, so its last loss may by chance be below the first.
     assert fit.success == is_standardized
