@@ -13,7 +13,7 @@ from ...core.results.status import Status
 from ...parts.column_causes import causes_in
 from ..clients import convert_client_data
 from ..trained import FAILED_ENDINGS, describe_excluded_clients, mean_ignoring_nan
-from .assessment import list_data_warnings
+from .assessment import NO_HELD_OUT_ROWS, list_data_warnings
 
 
 class Evaluation(NamedTuple):
@@ -52,7 +52,8 @@ def find_data_warnings(
 
     `advice` is for columns in poor units. It is None if the method has dealt with them.
     """
-    has_failed = bool(failure_reasons) or status.ending in FAILED_ENDINGS
+    # The data are not to blame for a gain that was not measured.
+    has_failed = any(reason != NO_HELD_OUT_ROWS for reason in failure_reasons) or status.ending in FAILED_ENDINGS
     return list_data_warnings(causes_in(clients, convert_client_data, dtype), advice, has_failed=has_failed)
 
 
