@@ -15,7 +15,6 @@ BANDS = {
     "diff2/beats-dp-gd": [(0.2, 0.5), (-0.001, 0), (-0.002, 0.002)],
     "diffgrad/convolutional": [(-0.02, 0.01)],
     "fed-curricula/convolutional": [(-0.05, 0.01)],
-    "fed-curricula/order-of-clients": [(0.002, 0.02)],
     "ferret/competitive": [(-0.05, 0)],
     "freenet/map": [(-0.07, 0.02)],
     "global-magnitude-pruning/minimum": [(-0.3, 0.2), (0, 0)],
@@ -47,3 +46,6 @@ LIKE_CONTROL = {
     "global-magnitude-pruning/minimum",
     "sparse-relu-regression/rate",
 }
+
+# The gain of a single seed has either sign, so these claims are tested by their verdict on more seeds.
+SMOKE_SEEDS = {"fed-curricula/order-of-clients": 3}

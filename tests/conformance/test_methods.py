@@ -1,5 +1,6 @@
 """Every row of the catalog, against all that must hold for its kind."""
 
+import dataclasses
 import re
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from conformance.checks import (
     claims_are_complete,
     unoptimized,
 )
-from conformance.smoke_bands import BANDS, LIKE_CONTROL
+from conformance.smoke_bands import BANDS, LIKE_CONTROL, SMOKE_SEEDS
 from fallline.claims.claim import Scale, Verdict, run
 from fallline.claims.evidence import claims_of, committed, is_changed
 from fallline.claims.registry import KINDS, catalog
@@ -82,8 +83,9 @@ def test_the_claims_are_complete(name):
 def test_the_claims_at_smoke_scale(name, index):
     """The verdict is that of the committed evidence, or where the small sample gives another, the numbers are known."""
     claim = claims_of(catalog()[name])[index]
-    finding = run(claim, Scale.SMOKE)
     key = f"{name}/{claim.name}"
+    seeds = {**claim.seeds, Scale.SMOKE: SMOKE_SEEDS.get(key, claim.seeds[Scale.SMOKE])}
+    finding = run(dataclasses.replace(claim, seeds=seeds), Scale.SMOKE)
     if key not in BANDS:
         assert finding.verdict is Verdict(committed(name)["claims"][index]["verdict"]), str(finding)
         return
