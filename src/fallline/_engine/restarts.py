@@ -27,6 +27,7 @@ MIN_RELATIVE_DECREASE = 1e-6  # relative difference by which a value counts as l
 _RESTART_DISTANCES = (0.1, 0.3, 1.0)  # distances of restarts from a flat end, relative to each variable's size
 _FLAT_LINE_FRACTIONS = np.outer([1, 1 / 4, 1 / 16], [1, -1]).ravel()  # Nearer, x³ gains less than the tolerance.
 _MIN_PERTURBED_STEPS = 30  # A flat saddle is left within so many, and a symmetry wastes no more.
+_MAX_JAMMED_STEPS = 100  # A network that has settled on its kinks has taken far more.
 _PERTURBED_STEP_FRACTION = 0.25  # of a longer run's steps
 _PERTURBED_SAMPLE_STAGES = 2  # With many rows, each such step is a whole descent on a sample.
 _MIN_PERTURBED_GAIN = 10  # times a certificate's tolerance; a network gains less from any further steps
@@ -78,6 +79,10 @@ class Restarts:
 
         # A plateau may be a saddle, as in a deep network of zeros. A quadratic program has no higher derivatives.
         is_on_plateau = certificate.obstacle == "plateau" and traits.descends_first
+
+        # A short descent may have ended at a small jump, as between the adaptive steps of an integrator.
+        may_jump = traits.descends_first and not problem.objective.function.is_smooth and run.steps < _MAX_JAMMED_STEPS
+        is_jammed = may_jump and certificate.verdict is Verdict.INCONCLUSIVE and certificate.obstacle is None
         is_on_asymptote = certificate.obstacle == "asymptote"
         if traits.has_cheap_steps:
             is_undecided = is_flat or (is_on_asymptote and certificate.verdict is Verdict.INCONCLUSIVE)
@@ -91,7 +96,7 @@ class Restarts:
             # A unit vector has entries of about 1/√n, so this direction moves each variable by about its size.
             direction = np.sqrt(traits.n) * variable_sizes_of(run.x) * random_direction(traits.n)
             starts = [run.x + distance * direction for distance in distances]
-        elif (is_flat or is_on_plateau) and not problem.is_quadratic_program:
+        elif (is_flat or is_on_plateau or is_jammed) and not problem.is_quadratic_program:
             starts = [np.where(is_dead, revived, perturb(run.x, flatness.flat_direction))]
         else:
             return [revived] if is_on_asymptote and traits.descends_first and is_dead.any() else []
