@@ -119,11 +119,9 @@ class BlockedSquares(Squares):
 
         # The normal equations are the Gram matrix of [J, r], which has one column more than the n parameters.
         n = function.n
-        self._programs = {
-            _blocked_value: compile_sum(_blocked_value, size=1),
-            _blocked_normal_equations: compile_sum(_blocked_normal_equations, size=(n + 1) ** 2),
-            _blocked_residual_curvature: compile_sum(_blocked_residual_curvature, size=n**2),
-        }
+        self._value_sum = compile_sum(_blocked_value, size=1)
+        self._gram_sum = compile_sum(_blocked_normal_equations, size=(n + 1) ** 2)
+        self._curvature_sum = compile_sum(_blocked_residual_curvature, size=n**2)
 
         # The cache holds the bytes of the last point, and the sums at that point.
         self._cached_sums: tuple[bytes, np.ndarray | None] = b"", None
@@ -131,7 +129,7 @@ class BlockedSquares(Squares):
     def _augmented_gram(self, x: np.ndarray) -> np.ndarray | None:
         """[J r]ᵀ[J r]; None where it is not finite or JᵀJ is ill-conditioned."""
         if self._cached_sums[0] != x.tobytes():
-            sums = self._programs[_blocked_normal_equations].values_without_derivatives(x).reshape(len(x) + 1, -1)
+            sums = self._gram_sum.values_without_derivatives(x).reshape(len(x) + 1, -1)
             self._cached_sums = (
                 x.tobytes(),
                 sums if np.isfinite(sums).all() and is_gram_well_conditioned(sums[:-1, :-1]) else None,
@@ -141,7 +139,7 @@ class BlockedSquares(Squares):
     def uncounted_value(self, x: np.ndarray) -> float:
         if self._cached_sums[0] == x.tobytes() and self._cached_sums[1] is not None:
             return float(self._cached_sums[1][-1, -1]) / 2
-        return float(self._programs[_blocked_value].values_without_derivatives(x)[0])
+        return float(self._value_sum.values_without_derivatives(x)[0])
 
     def gradient(self, x: np.ndarray) -> np.ndarray:
         if (sums := self._augmented_gram(x)) is None:
@@ -159,7 +157,7 @@ class BlockedSquares(Squares):
         return self.augmented_r_factor(x)[:, :-1].T @ self.augmented_r_factor(x)[:, :-1]
 
     def _residual_curvature(self, x: np.ndarray, basis: np.ndarray | None) -> Matrix | None:
-        matrix = self._programs[_blocked_residual_curvature].values_without_derivatives(x).reshape(len(x), len(x))
+        matrix = self._curvature_sum.values_without_derivatives(x).reshape(len(x), len(x))
         if not np.isfinite(matrix).all():
             return super()._residual_curvature(x, basis)
         self.calls["hvp"] += len(x)

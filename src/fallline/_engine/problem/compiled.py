@@ -152,8 +152,8 @@ class Compiled(Function):
         self._cached_values = (b"", np.zeros(0))
         self._cached_linearization: tuple[bytes, np.ndarray, Matrix] = (b"", np.zeros(0), None)
         self._may_have_nan = True  # whether that Jacobian has yet to be searched for NaN
-        self._has_differenced_jacobian = False
-        self._has_differenced_curvature = False
+        self.has_differenced_jacobian = False
+        self.uses_differences = False
         for name in ("_value_differences", "_gradient_differences"):
             vars(self).pop(name, None)
 
@@ -206,14 +206,6 @@ class Compiled(Function):
         )
 
     @property
-    def uses_differences(self) -> bool:  # type: ignore[override]
-        return self._has_differenced_curvature
-
-    @property
-    def has_differenced_jacobian(self) -> bool:
-        return self._has_differenced_jacobian
-
-    @property
     def derivatives(self) -> tuple[str, ...]:
         return tuple(self._methods_used)
 
@@ -225,19 +217,15 @@ class Compiled(Function):
     @property
     def has_exact_products(self) -> bool:
         """Whether JAX has given exact second derivatives so far, forward over reverse."""
-        return not (self._missing_modes or self._has_differenced_jacobian or self._has_differenced_curvature)
+        return not (self._missing_modes or self.has_differenced_jacobian or self.uses_differences)
 
     @property
     def suits_forward_products(self) -> bool:
-        is_exact = self.dtype == np.float64 and not self._has_differenced_jacobian
+        is_exact = self.dtype == np.float64 and not self.has_differenced_jacobian
         return self.is_scalar and self.is_smooth and is_exact and not np.isfinite(self._bounds).any()
 
-    @property
-    def work(self) -> DerivativeWork:
-        return self._traced_work
-
     @functools.cached_property
-    def _traced_work(self) -> DerivativeWork:
+    def work(self) -> DerivativeWork:  # type: ignore[override]
         cache = _shared_work.find(self.signature)
         if not cache:
             cache.append(estimate_derivative_work(self.signature.call, self.data, np.zeros(self.n, self.dtype)))
@@ -285,9 +273,9 @@ class Compiled(Function):
 
     def export_state(self) -> NamedArrays:
         """Return the state of the finite differences for a checkpoint; nothing if none have been needed."""
-        if not (self._has_differenced_jacobian or self._has_differenced_curvature):
+        if not (self.has_differenced_jacobian or self.uses_differences):
             return {}
-        flags = {"jacobian": self._has_differenced_jacobian, "curvature": self._has_differenced_curvature}
+        flags = {"jacobian": self.has_differenced_jacobian, "curvature": self.uses_differences}
         of_values = self._value_differences.export_state()
         of_gradients = self._gradient_differences.export_state()
         return join_sections({"values": of_values, "gradients": of_gradients, "flags": flags})
@@ -296,8 +284,8 @@ class Compiled(Function):
         if memory:
             self._value_differences.restore_state(extract_section(memory, "values"))
             self._gradient_differences.restore_state(extract_section(memory, "gradients"))
-            self._has_differenced_jacobian = bool(memory["flags/jacobian"])
-            self._has_differenced_curvature = bool(memory["flags/curvature"])
+            self.has_differenced_jacobian = bool(memory["flags/jacobian"])
+            self.uses_differences = bool(memory["flags/curvature"])
 
     def _run_mode(
         self, mode: DifferentiationMode, x: np.ndarray, *arrays: np.ndarray
@@ -429,7 +417,7 @@ class Compiled(Function):
             is_patched = isinstance(jacobian, np.ndarray)
             jacobian = np.where(np.isnan(jacobian), differences, jacobian) if is_patched else differences
             self._cached_linearization = (point_bytes, values, jacobian)
-            self._has_differenced_jacobian = True
+            self.has_differenced_jacobian = True
 
         self._may_have_nan = False
         return jacobian
@@ -558,7 +546,7 @@ class Compiled(Function):
         return submatrix(self.with_data(problem).jacobian(x), rows=selected, columns=None)
 
     def jacobian_error(self, x: np.ndarray) -> np.ndarray | float:
-        return self._value_differences.jacobian_error(x) if self._has_differenced_jacobian else 0.0
+        return self._value_differences.jacobian_error(x) if self.has_differenced_jacobian else 0.0
 
     # ---- second derivatives ------------------------------------------------------------------------
 
@@ -651,11 +639,11 @@ class Compiled(Function):
         if hessian is None or self._has_spurious_nan_in_interior(x, hessian):
             # The differences depend on whether the Jacobian is exact, which is known only after it has been computed.
             self.jacobian(x)
-            self._has_differenced_curvature = True
+            self.uses_differences = True
             self._note_method("second derivatives by differences")
             return self._curvature_differences.curvature(x, weights, basis)
 
-        self._has_differenced_curvature = False
+        self.uses_differences = False
         if basis is None:
             return hessian
 
@@ -673,12 +661,10 @@ class Compiled(Function):
 
     @property
     def _curvature_differences(self) -> Numerical:
-        return self._value_differences if self._has_differenced_jacobian else self._gradient_differences
+        return self._value_differences if self.has_differenced_jacobian else self._gradient_differences
 
     def curvature_error(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix | None:
-        return (
-            self._curvature_differences.curvature_error(x, weights, basis) if self._has_differenced_curvature else None
-        )
+        return self._curvature_differences.curvature_error(x, weights, basis) if self.uses_differences else None
 
     def products(self, x: np.ndarray, weights: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
         """Return the map v ↦ Hv for the Hessian H of weights · F, by differences if JAX has no second derivatives."""

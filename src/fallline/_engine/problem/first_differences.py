@@ -39,7 +39,7 @@ class FirstDifferences(NumPyFunction):
         self._value_error = 0.0
 
     @property
-    def has_differenced_jacobian(self) -> bool:
+    def has_differenced_jacobian(self) -> bool:  # type: ignore[override]
         return self.given_jacobian is None
 
     def noise(self, x: np.ndarray) -> float:

@@ -23,11 +23,13 @@ class Function:
     """A function F: ℝⁿ → ℝᵐ. A subclass defines `values`, `jacobian` and `curvature`.
 
     **Attributes:**
+    - `has_differenced_jacobian`: whether its first derivatives come from finite differences.
     - `uses_differences`: whether its second derivatives come from finite differences.
     - `is_smooth`: False if it is known to have kinks.
     - `is_linear`: whether it is given as a matrix.
     """
 
+    has_differenced_jacobian: bool = False
     uses_differences: bool = False
     is_smooth: bool = True
     has_hessian_jumps: bool = False
@@ -35,11 +37,6 @@ class Function:
     detection_budget: float = np.inf  # the most work for which its sparsity is detected; otherwise it counts as dense
     num_products: int = 0  # of the curvature with a vector so far, where it is computed from such products
     serves_descent: bool = False  # whether mostly its gradient is asked for, which decides how it is compiled
-
-    @property
-    def has_differenced_jacobian(self) -> bool:
-        """Whether its first derivatives come from finite differences."""
-        return False
 
     @property
     def gains_from_blocks(self) -> bool:

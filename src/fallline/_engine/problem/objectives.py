@@ -41,11 +41,9 @@ _PASSES_PER_PRODUCT = 2
 class Scalar:
     """An objective f, a `Function` with one value. It may share the counter `calls` with another objective."""
 
-    as_squares: Squares | None = None  # of a fit whose Jacobian is too costly for each step, for its standard errors
-
     def __init__(self, function: Function, calls: Counter[str] | None = None, as_squares: Squares | None = None):
         self.function = function
-        self.as_squares = as_squares
+        self.as_squares = as_squares  # of a fit whose Jacobian is too costly for each step, for its standard errors
         self.calls = Counter[str]() if calls is None else calls
 
     def value(self, x: np.ndarray) -> float:
