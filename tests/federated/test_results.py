@@ -376,3 +376,11 @@ def test_the_last_record_is_that_of_a_longer_run(library, request):
     )
     for name in ("step", "value", "norm"):
         np.testing.assert_allclose(short[name], long[name][[0, 2, 3]], rtol=1e-6)
+
+
+def test_a_gain_that_was_not_measured_raises_no_warning_about_the_data():
+    inputs = np.random.default_rng(0).standard_normal((32, 24), np.float32)
+    inputs[:, 0] *= 1e-6
+    fit = train(squares, np.zeros(24, np.float32), [(inputs, inputs[:, 1])], fed_avg(0.1), rounds=20, held_out=0)
+    assert "pass held_out" in fit.shortfalls[0]
+    assert any("units" in warning for warning in fit.warnings)
