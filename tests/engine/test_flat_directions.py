@@ -1,12 +1,14 @@
 """A flat end is a success only for a reason: a symmetry, an edge, an unused variable, or one behind a hinge."""
 
+import itertools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 from scipy import stats
-from scipy.optimize import LinearConstraint, NonlinearConstraint
+from scipy.optimize import LinearConstraint, NonlinearConstraint, least_squares
 
 import fallline as fl
 from fallline._engine.flat_directions import search_behind_edge
@@ -893,3 +895,63 @@ def test_a_step_that_has_left_the_data_is_no_success_in_jit(x32):
         solution = solve(step(true, times, np))
         assert not solution.success or solution.x[2] == pytest.approx(true[2], rel=0.05)
     assert solve(step([2, 0.7, 9, 1], times, np)).success
+
+
+def power_law(p, t, xp):
+    return p[0] * t ** p[1] + p[2]
+
+
+def two_decays(p, t, xp):
+    return p[0] * xp.exp(-p[1] * t) + p[2] * xp.exp(-p[3] * t) + p[4]
+
+
+@pytest.mark.parametrize(
+    ("model", "times", "start", "shapes"),
+    [
+        (power_law, np.linspace(1, 50, 50), [1, 0.5, 1], [[1, -0.4, 0], [-1, -0.4, 0], [1, -0.15, 0], [1, 0.7, 0]]),
+        pytest.param(
+            two_decays,
+            np.linspace(0, 10, 60),
+            [1, 1, 1, 0.1, 0],
+            [[1, 2, 1, 0.2, 0], [1, 1.3, 1.8, 0.37, 0], [1, 2.7, 0.4, 0.3, 0]],
+            marks=pytest.mark.extended,
+        ),
+    ],
+)
+def test_a_fit_that_stalls_in_a_narrow_valley_is_no_success_in_jit(x32, model, times, start, shapes):
+    solve = fit_in_jit(model, times, start)
+    num_successes = 0
+    for shape, height, offset in itertools.product(shapes, (1, 20, 400), (0, 2, 30, 500, 3000, 20_000)):
+        curve = height * model(shape, times, np)
+        errors = 0.001 * np.ptp(curve) * np.random.default_rng(0).standard_normal(times.size)
+        y = (curve + offset * np.ptp(curve) + errors).astype(np.float32)
+        solution = solve(y)
+        if solution.success:
+            num_successes += 1
+            x = np.asarray(solution.x, float)
+            finished = least_squares(lambda p, y=y: model(p, times, np) - y, x, x_scale="jac", xtol=1e-14, gtol=None)
+            squares = np.sum((model(x, times, np) - y) ** 2)
+            assert squares <= 1.02 * 2 * finished.cost + 4 * np.sum(np.spacing(y) ** 2), (shape, height, offset)
+    assert num_successes >= len(shapes)
+
+
+def test_a_robust_fit_that_stalls_without_large_variables_is_no_success_in_jit(x32):
+    @jax.jit
+    def solve(y):
+        return fl.minimize(lambda p: jnp.log1p((two_decays(p, times, jnp) - y) ** 2 / 7000).sum(), start)
+
+    times, start = np.linspace(0, 10, 60), jnp.array([1, 1, 1, 0.1, 0])
+    solutions = [solve(two_decays([1, 1.33, 1.79, 0.368, offset], times, np)) for offset in np.linspace(0, 8, 17)]
+    assert any(solution.success for solution in solutions)
+    assert all(solution.value < 1e-10 for solution in solutions if solution.success)
+
+
+def test_a_peak_that_an_offset_has_thrown_out_of_the_data_is_no_success_in_jit(x32):
+    def peak(p, t, xp):
+        return p[0] * xp.exp(-0.5 * ((t - p[1]) / p[2]) ** 2) + p[3]
+
+    times = np.linspace(-5, 5, 70)
+    solve = fit_in_jit(peak, times, [1.0, 0, 1, 0])
+    for height, position, offset in itertools.product((-400, -20, 1), (-0.55, 1, 1.23), (3000, 20_000)):
+        solution = solve(peak([height, position, 1, abs(height) * offset], times, np))
+        assert not solution.success or abs(solution.x[1]) < 10

@@ -19,7 +19,7 @@ from ..core.objectives.problem import Problem
 from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending
 from ..core.running import loop
-from .certificate.kkt.compiled_check import has_falling_variable, meets_first_order_conditions
+from .certificate.kkt.compiled_check import meets_first_order_conditions
 from .certificate.kkt.compiled_flatness import has_unexplained_flatness
 from .certificate.rule import default_tolerance
 from .constrained.interior_point import InteriorPoint
@@ -101,7 +101,9 @@ class CompiledSolver:
 @jit_adaptive_effort  # Under `vmap` alone, each of these many operations would be compiled separately.
 def _is_refuted(method: TrustRegion, problem: Problem, state: TrustRegionState, start: PyTree) -> Array:
     """Return whether the value still falls from the end of a run, as on x³, or is flat without a reason."""
-    keeps_falling = method.falls_beyond_newton_step(problem, state) | has_falling_variable(problem, state, method.box)
+    keeps_falling = method.falls_beyond_newton_step(problem, state)
+    if state.model is not None:  # A least-squares model has the largest scales of the whole run, which hide curvature.
+        state = method.examine(problem, state.x, state.first_value)
     return keeps_falling | has_unexplained_flatness(problem, problem, state, trees.flatten(start), method.box)
 
 

@@ -14,45 +14,16 @@ import jax.numpy as jnp
 from jaxtyping import Array
 
 from ....core.arrays import trees
-from ....core.objectives.problem import Problem
 from ...constrained.interior_point_state import InteriorPointState, Point
 from ...rounding import SUM_ERROR_IN_EPSILONS
-from ...trust_region.compiled import TrustRegionState
-from ...trust_region.step import Box
 from ..rule import default_tolerance, is_gain_negligible, is_violation_small
 
-__all__ = ["has_falling_variable", "meets_first_order_conditions"]
+__all__ = ["meets_first_order_conditions"]
 
 _MAX_REFITS = 20  # of the multipliers; each one adds or drops some bounds, and a few suffice at a degenerate vertex
 _MAX_RELATIVE_VIOLATION = 1e-3  # of a constraint's terms; a barrier method reaches a tenth of this in float32
 _MAX_CONTRADICTION = 1e-6  # of these terms: the part of a violation that no step removes; 8 rounding errors in float32
 _MIN_SHARE_OF_VANISHING_TERMS = 0.2  # a constraint c of degree k with the limit 0 has c = ∇cᵀx / k
-
-# Multiples of the least decrease that counts. Rounding errors do not follow a slope over all of them.
-_PROBE_FRACTIONS = (2.0, 1.0, 0.5)
-
-
-def has_falling_variable(problem: Problem, state: TrustRegionState, box: Box) -> Array:
-    """Return whether the value falls by what counts along one variable, at the end of a run without constraints.
-
-    The run's own test overlooks a variable whose curvature is lost beside that of a variable in other units.
-    """
-    if state.model is None:  # The variables are too many to probe one by one.
-        return jnp.bool_(False)
-    x = trees.flatten(state.x)
-    machine_epsilon = float(jnp.finfo(x.dtype).eps)
-    slopes = box.projected_gradient(x, state.gradient)
-    value_error = SUM_ERROR_IN_EPSILONS * machine_epsilon * (jnp.abs(state.first_value) + jnp.abs(slopes) @ jnp.abs(x))
-    min_decrease = default_tolerance(machine_epsilon) * jnp.abs(state.value) + value_error
-    predicted = min_decrease * jnp.asarray(_PROBE_FRACTIONS, x.dtype)
-
-    def falls_along(index: Array) -> Array:
-        points = jax.vmap(x.at[index].add)(jnp.where(slopes[index] != 0, -predicted / slopes[index], 0))
-        points = jnp.clip(points, box.lower, box.upper)
-        measured = state.value - jax.vmap(lambda point: problem.value(trees.unflatten(point, state.x)))(points)
-        return jnp.all((measured > predicted / 2) & (measured < 2 * predicted))
-
-    return jnp.any(jax.lax.map(falls_along, jnp.arange(x.size)))
 
 
 def meets_first_order_conditions(state: InteriorPointState, start: Array, lower: Array, upper: Array) -> Array:

@@ -20,18 +20,21 @@ from ...trust_region.flat_subspace import model_flat_subspace
 from ...trust_region.step import VALUE_ROUNDINGS, Box
 from ...wrong_units import MAX_SCALINGS, Ends, Scaling, find_level_scalings, max_decades
 from ..rule import default_tolerance
-from .compiled_valley import Valley
+from .compiled_valley import Valley, descend_valley
 
 __all__ = ["has_unexplained_flatness"]
 
 _NUM_DOUBLINGS = 22  # of a probe's distance, from half a variable's size to a million sizes
 _MIN_ONSET_RATIO = 1e4  # of the changes at two successive distances; a minimum as flat as x¹⁰ has 1e3
 _MIRROR_FACTOR = -0.01  # On a floor that falls as 1/x, it gains a hundred times as much as all the way to infinity.
+_MIN_STRAY_GROWTH = 100  # A component that the descent has emptied stays nearer to its start.
 _INWARD_FRACTION = 0.99  # of a move; all of the flat part would lead to the pole of a function that ignores its scale
 _MIN_ASYMPTOTE_STEP = 1e-3  # of a variable's size; Newton's step on e⁻ˣ stays 1, and a run ends before x is 1,000
 _STEP_MULTIPLES = (8, 16, 32, 64, 128, 256)  # of that step; the way back from the rounding errors takes a few dozen
 _MIN_INWARD_RISE = 1e3  # in tolerances; a minimum rises about equally on both sides
 _EDGE_DISTANCE = 30  # in sizes of a variable, which is far beyond the margin between separated classes
+_MIN_VALLEY_GAIN = 10  # in tolerances; no Newton step has polished the end of the run
+_NUM_NOISE_SAMPLES = 8  # Their range is about three standard deviations.
 _SADDLE_DIRECTIONS = 8  # More flat directions are mostly symmetries, and each costs 20 gradients.
 _SADDLE_LENGTHS = 10  # each half the one before, down to where x⁴ is near the rounding errors
 _SADDLE_RATIOS = (3, 300)  # of the gains at two successive lengths, which fall as x² to x⁸, unlike those on a tail
@@ -40,14 +43,15 @@ _SADDLE_RATIOS = (3, 300)  # of the gains at two successive lengths, which fall 
 def has_unexplained_flatness(
     problem: Problem, objective: Problem, state: TrustRegionState, start: Array, box: Box
 ) -> Array:
-    """Return whether a run from the flat `start` has ended with dormant or runaway variables, or at a flat saddle.
+    """Return whether a run from the flat `start` has dormant or runaway variables, or ends on a slope or a saddle.
 
     With constraints, `problem` is the reduced problem of the user's `objective`. Otherwise they are the same.
     """
     end = _EndOfRun(problem, objective, state, start, box)
     has_run_away = end.has_runaway_variables() | end.is_on_joint_asymptote()
     is_unexplained = end.has_dormant_variables() | end.is_curved_saddle() | end.hides_data_in_rounding()
-    return is_unexplained | ((has_run_away | end.has_variables_in_wrong_units()) & ~end.is_exact_fit)
+    has_missed_data = (has_run_away | end.has_variables_in_wrong_units()) & ~end.is_exact_fit
+    return is_unexplained | has_missed_data | end.has_stalled()
 
 
 class _EndOfRun:
@@ -117,6 +121,24 @@ class _EndOfRun:
         can_rise = _holds_for_any(lambda index: change_at(index) > min_change, num_probes)
         return _holds_for_any(lambda index: change_at(index) < -min_change, ~can_rise * num_probes)
 
+    def has_stalled(self) -> Array:
+        """Return whether the value falls along a valley whose curvature is lost in the Hessian's rounding errors."""
+        x, value, eps = self.x, self.state.value, self.oracle.machine_epsilon
+
+        # Where a variable goes to 0 with the value, as in x⁴, its rounding error at the start limits the accuracy.
+        rounding_level = self.curvatures @ (eps / 2 * jnp.maximum(jnp.abs(x), jnp.abs(self.start))) ** 2
+        min_gain = _MIN_VALLEY_GAIN * self.tolerance * jnp.abs(value) + rounding_level
+
+        def falls_beyond_noise(_: Array) -> Array:
+            # A small term must move by a rounding error of the large ones, or their sum would be rounded as before.
+            moves = jnp.fmin(eps * jnp.sqrt(self.terms / x.size / self.curvatures), eps**0.5 * jnp.abs(x))
+            samples = np.random.default_rng(0).uniform(-1, 1, (_NUM_NOISE_SAMPLES, x.size)).astype(x.dtype)
+            noise = jnp.ptp(jax.lax.map(self._value_within_bounds, x + samples * moves))
+            return descend_valley(self.oracle, self.box, x, self.suspects) < value - min_gain - noise
+
+        is_narrow = self.model.eigenvalues[0] <= self.tolerance * self.model.eigenvalues[-1]
+        return _holds_for_any(falls_beyond_noise, 1 * is_narrow)
+
     def hides_data_in_rounding(self) -> Array:
         """Return whether terms cancel whose rounding errors exceed the value at 0, as factors far above the data do."""
         value = jnp.abs(self.state.value)
@@ -171,27 +193,31 @@ class _EndOfRun:
         growths = self.is_free * jnp.abs(x) / self.start_sizes
         has_lost_effect = self.has_no_effect & ~self.had_no_effect
         is_near_infinity = has_lost_effect & (growths > MIN_GROWTH)
+        is_stray = has_lost_effect & (growths > _MIN_STRAY_GROWTH) & (not self.has_hinges)
         has_grown = (~has_lost_effect & (growths > MIN_FLOAT32_GROWTH))[self.suspects]
 
         def falls_beyond_infinity(_: Array) -> Array:
             mirrored = jnp.where(is_near_infinity, _MIRROR_FACTOR * x, x)
             return self._value_within_bounds(mirrored) < state.value - self.negligible
 
+        def can_return_to_start(rank: Array) -> Array:  # The height of a peak outside the data can, unlike an edge.
+            index = jnp.argsort(~is_stray)[rank]
+            return self._value_within_bounds(x.at[index].set(self.start[index])) <= state.value + self.negligible
+
         def is_no_symmetry(_: Array) -> Array:
-            valley = Valley(self.oracle, state, self.box, self.suspects, has_grown, has_lost_effect[self.suspects])
-            return valley.has_sloping_floor(self.start) | valley.can_do_without(growths[self.suspects] > MIN_GROWTH)
+            valley = Valley(self.oracle, state, self.box, self.suspects, has_grown, has_lost_effect)
+            are_several_huge = jnp.sum(valley.is_loose & has_grown & (growths[self.suspects] > MIN_GROWTH)) > 1
+
+            # In the rounding errors of a large offset, no probe can tell a symmetry from a valley.
+            is_noisy = self.oracle.machine_epsilon * jnp.sqrt(self.terms * jnp.abs(state.value)) > self.negligible
+            return valley.has_sloping_floor(self.start) | (are_several_huge & (is_noisy | valley.is_growth_needless()))
 
         # Along a symmetry, such as that of collinear columns, the terms stay about as large as the data that they fit.
         has_huge_term = self.curvatures * x**2 > MIN_GROWTH**2 * (jnp.abs(state.first_value) + jnp.abs(state.value))
         do_huge_terms_cancel = self.is_singular & (jnp.sum((growths > MIN_GROWTH) & has_huge_term) > 1)
         keeps_falling = _holds_for_any(falls_beyond_infinity, 1 * is_near_infinity.any())
-
-        # In the rounding errors of a large offset, no probe can show whether a term was switched off for a reason.
-        is_noisy = self.oracle.machine_epsilon * jnp.sqrt(self.terms * jnp.abs(state.value)) > self.negligible
-        faint_growths = growths * (self.curvatures * x**2 < self.oracle.machine_epsilon * self.terms)
-        has_faint_term = (faint_growths.max() > MIN_GROWTH) & (jnp.sum(faint_growths > MIN_FLOAT32_GROWTH) > 1)
-        is_undecided = is_noisy & self.is_singular & has_faint_term
-        return do_huge_terms_cancel | keeps_falling | is_undecided | _holds_for_any(is_no_symmetry, 1 * has_grown.any())
+        is_no_edge = keeps_falling | _holds_for_any(can_return_to_start, is_stray.sum())
+        return do_huge_terms_cancel | is_no_edge | _holds_for_any(is_no_symmetry, 1 * has_grown.any())
 
     def is_on_joint_asymptote(self) -> Array:
         """Return whether the value is level along a move and rises against it, as for one separated class.
