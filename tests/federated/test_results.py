@@ -384,3 +384,13 @@ def test_a_gain_that_was_not_measured_raises_no_warning_about_the_data():
     fit = train(squares, np.zeros(24, np.float32), [(inputs, inputs[:, 1])], fed_avg(0.1), rounds=20, held_out=0)
     assert "pass held_out" in fit.shortfalls[0]
     assert any("units" in warning for warning in fit.warnings)
+
+
+def test_a_gaussian_whose_width_has_covered_for_its_mean_is_no_success():
+    def loss(weights, rows):
+        return (0.5 * ((rows - weights[0]) / jax.numpy.exp(weights[1])) ** 2 + weights[1]).sum(1)
+
+    rows = np.float32(20 + np.random.default_rng(0).standard_normal((1200, 5)) * [5, 3, 1, 0.5, 0.2])
+    with pytest.warns(UserWarning, match="standardize the columns"):
+        fit = train(loss, np.zeros((2, 5), np.float32), np.split(rows, 4), fed_avg(1e-3))
+    assert np.all(fit.x[0] < 1) and "longer step" in fit.shortfalls[0]

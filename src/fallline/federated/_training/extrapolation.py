@@ -1,7 +1,8 @@
 """Whether a model that has no constant prediction to beat, such as a mean or an autoencoder, has been trained.
 
 Its training loss is compared with that of the initial model x₀, of the model 0, and of the models x + t (x − x₀), which
-continue the run. After steps that were too short, x − x₀ is a direction of descent. The test needs no derivative.
+continue the run. After steps that were too short, x − x₀ is a direction of descent. Since weights that
+have arrived may dominate it, the others are also extended alone. The test needs no derivative.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ TrialModel = Callable[[PyTree, PyTree], PyTree]  # a function of the initial and
 
 # The largest t finishes a run whose gain is just above rounding. One of them gains 64% of what a parabola allows.
 _EXTENSIONS = [4.0**exponent for exponent in range(-7, 10)]
-TRIAL_COUNT = 3 + len(_EXTENSIONS)  # The initial model, the trained one and 0 come first.
+TRIAL_COUNT = 3 + 2 * len(_EXTENSIONS)  # The initial model, the trained one and 0 come first.
 
 _MAX_RISE = 10  # times the run's losses; longer extensions would only cost time, and overflow
 _NEGLIGIBLE_GAIN = 0.01  # of the loss; the start was then near a minimum, and a sample's noise can leave as much
@@ -36,6 +37,11 @@ def compute_trial_losses(compute_loss: Callable[[TrialModel], float]) -> list[fl
     def extend(extension: float, start: PyTree, trained: PyTree) -> PyTree:
         return jax.tree.map(lambda x0, x: x + extension * (x - x0), start, trained)
 
+    def extend_short_moves(extension: float, start: PyTree, trained: PyTree) -> PyTree:
+        moves = arrays.add_scale(trained, -1, start)
+        typical_move = arrays.norm(moves) / arrays.flat_size(moves) ** 0.5
+        return jax.tree.map(lambda x, move: x + extension * move * (abs(move) < typical_move), trained, moves)
+
     def try_loss(trial: TrialModel) -> float:
         try:
             return compute_loss(trial)
@@ -45,11 +51,12 @@ def compute_trial_losses(compute_loss: Callable[[TrialModel], float]) -> list[fl
     start = try_loss(functools.partial(extend, -1))
     final = try_loss(functools.partial(extend, 0))
     losses = [start, final, try_loss(lambda _, trained: arrays.zeros_like(trained))]
-    for extension in _EXTENSIONS:
-        losses.append(try_loss(functools.partial(extend, extension)))
-        if not losses[-1] < _MAX_RISE * max(abs(start), abs(final)):
-            break
-    return losses + [np.nan] * (TRIAL_COUNT - len(losses))
+    for trial in (extend, extend_short_moves):
+        is_too_far = False
+        for extension in _EXTENSIONS:
+            losses.append(np.nan if is_too_far else try_loss(functools.partial(trial, extension)))
+            is_too_far = not losses[-1] < _MAX_RISE * max(abs(start), abs(final))
+    return losses
 
 
 def explain_unfinished_fit(trial_losses: Sequence[float], test: ShuffleTest | Unshuffled) -> tuple[str, ...]:
