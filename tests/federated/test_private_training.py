@@ -1,5 +1,7 @@
 """The ε that a run prints is true by default."""
 
+import itertools
+
 import jax
 import numpy as np
 import pytest
@@ -149,3 +151,18 @@ def test_the_vote_has_the_noise_that_its_epsilon_needs(monkeypatch):
 def test_the_slope_of_an_activation_is_not_taken_for_the_output_bias():
     model = {"hidden.bias": np.ones(3), "output.bias": np.ones(1), "prelu.weight": np.ones(1)}
     assert find_output_bias(model) == slice(3, 4)
+
+
+@pytest.mark.slow
+def test_votes_on_other_rows_get_other_noise_from_the_same_key(monkeypatch):
+    """A finished checkpoint keeps its key. With a tied vote, the noise alone decides."""
+    votes = itertools.cycle([True, False])
+    monkeypatch.setattr(private_gain, "_beats_constants", lambda *_: next(votes))
+
+    def passes(target):
+        rows = [(np.arange(30), np.full(30, target))]
+        return not private_gain.explain_private_gain(fd.diff2(), None, None, rows, jax.random.key(0))
+
+    verdicts = [passes(target) for target in range(40)]
+    assert 10 <= sum(verdicts) <= 30
+    assert verdicts == [passes(target) for target in range(40)]

@@ -19,6 +19,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays._keys import fold_into_key
+from ...core.tracing.fingerprint import fingerprint
 from ...distributed.cluster.sharded import Batch
 from ...distributed.diff2 import Diff2
 from ...distributed.privacy import Releases, calibrate
@@ -59,7 +60,11 @@ def explain_private_gain(method: Diff2, problem: Clients, x: PyTree, held_out: P
 
     groups = np.random.default_rng(0).choice(row_count, (group_count, group_size), replace=False)
     votes = sum(_beats_constants(compute_loss, take_rows(rows, group)) for group in groups)
-    noise = noise_std * float(jax.random.normal(fold_into_key(key, _NOISE_STREAM)))
+
+    # A finished checkpoint has its old key, and votes on other rows must not share their noise.
+    rows_id = int(fingerprint(rows), 16) % 2**32
+    noise_key = fold_into_key(fold_into_key(key, _NOISE_STREAM), rows_id)
+    noise = noise_std * float(jax.random.normal(noise_key))
     if votes + noise > group_count / 2:
         return ()
     return (
