@@ -337,7 +337,10 @@ def no_parameter_sized_copy(case: Case) -> None:
     numbers = np.int32(5), np.int32(1), np.zeros((), setup.dtype)
     compiled = _programs.select_chunk_program(plan).lower(carry, leaves, *numbers, static=static, plan=plan).compile()
     shapes = {a.shape for a in jax.tree.leaves(x) if a.nbytes == largest}
-    lines = [line.strip() for line in compiled.as_text().splitlines() if _copied(line) in shapes]
+
+    # Inside a fusion with other operations, a copy only changes the indexing, and fills no array of its own.
+    text = re.sub(r"(?ms)^%fused_computation.*?^}", "", compiled.as_text())
+    lines = [line.strip() for line in text.splitlines() if _copied(line) in shapes]
     if len(lines) > case.copies:
         raise Failure(
             f"the compiled step copies {len(lines)} arrays of the point's size ({lines[0][:80]} …): leave what does "

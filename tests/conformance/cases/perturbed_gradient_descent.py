@@ -10,7 +10,7 @@ CASE = on(
     near_the_saddle,
     lambda: perturbed_gradient_descent(0.1, radius=0.05, gradient_threshold=1.0, patience=5),
     lambda: perturbed_gradient_descent(0.05, radius=0.01, gradient_threshold=2.0, patience=4),
-    copies=2,  # x̃ ← x where it perturbs, x ← x̃ where it returns
+    copies=3,  # x̃ ← x and the new x where it perturbs, x ← x̃ where it returns; none in an ordinary step
 )
 
 CALLS = {
