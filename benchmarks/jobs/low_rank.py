@@ -54,7 +54,6 @@ def missing_values_job(table, rank, seed=0):
         return np.asarray(x.left @ x.right.T)
 
     def peer():
-        from sklearn.experimental import enable_iterative_imputer  # noqa: F401
         from sklearn.impute import IterativeImputer
         from sklearn.preprocessing import StandardScaler
 

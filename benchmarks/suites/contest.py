@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
-from benchmarks.suites.runner import Instance, Outcome, run_suite
+from benchmarks.suites.runner import Outcome, run_suite
 
 
 class Score(NamedTuple):
@@ -14,7 +14,7 @@ class Score(NamedTuple):
     success: bool = True
 
 
-def run_contest(
+def run_contest[Instance](
     instances: Mapping[str, Callable[[], Instance]],
     tools: Mapping[str, Callable[[Instance], Score]],
     figure: str,
