@@ -21,7 +21,6 @@ from ..core.results.status import NO_STOPPING_RULE, Ending
 from ..core.running import loop
 from .certificate.kkt.compiled_check import meets_first_order_conditions
 from .certificate.kkt.compiled_flatness import has_unexplained_flatness
-from .certificate.rule import default_tolerance
 from .constrained.interior_point import InteriorPoint
 from .constrained.interior_point_state import Bounds, InteriorPointState
 from .constrained.reduced_problem import eliminate_active_constraints
@@ -101,10 +100,9 @@ class CompiledSolver:
 @jit_adaptive_effort  # Under `vmap` alone, each of these many operations would be compiled separately.
 def _is_refuted(method: TrustRegion, problem: Problem, state: TrustRegionState, start: PyTree) -> Array:
     """Return whether the value still falls from the end of a run, as on x³, or is flat without a reason."""
-    keeps_falling = method.falls_beyond_newton_step(problem, state)
     if state.model is not None:  # A least-squares model has the largest scales of the whole run, which hide curvature.
         state = method.examine(problem, state.x, state.first_value)
-    return keeps_falling | has_unexplained_flatness(problem, problem, state, trees.flatten(start), method.box)
+    return has_unexplained_flatness(problem, problem, state, trees.flatten(start), method.box)
 
 
 @jit_adaptive_effort
@@ -116,14 +114,9 @@ def _is_refuted_under_constraints(
     The bounds cover the slacks too.
     """
     reduced = eliminate_active_constraints(problem, state, Bounds(lower, upper))
-    method = TrustRegion(*reduced.box)
-    end = method.examine(reduced, state.x, state.first_value)
-
-    # The barrier method stops at its tolerance, where a weight on its way to 0 can still gain a little.
-    tolerance = default_tolerance(float(jnp.finfo(start.dtype).eps))
-    keeps_falling = method.falls_beyond_newton_step(reduced, end, min_gain=tolerance * jnp.abs(state.value))
+    end = TrustRegion(*reduced.box).examine(reduced, state.x, state.first_value)
     is_unexplained = has_unexplained_flatness(reduced, problem, end, start, reduced.box)
-    return keeps_falling | is_unexplained | ~meets_first_order_conditions(state, start, lower, upper)
+    return is_unexplained | ~meets_first_order_conditions(state, start, lower, upper)
 
 
 def _has_converged_by_own_test(solution: Solution) -> Array:

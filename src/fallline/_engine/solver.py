@@ -13,7 +13,6 @@ import numpy as np
 
 from ..core.arrays import trees
 from ..core.arrays.memory import check_fits_in_memory
-from ..core.errors import check_count
 from ..core.results.certificate import Certificate, Verdict
 from ..core.results.status import NO_STOPPING_RULE, Ending
 from ..core.running._host_loop import HostLoop
@@ -118,7 +117,6 @@ class DefaultSolver:
 
     def solve(self, start: np.ndarray) -> Solved:
         """Minimize from a flat point, and certify the result."""
-        check_count("steps", self.steps, 0)
         return self.finish_and_certify(self.run_algorithm(start, self._first_algorithm_step_limit(start)))
 
     def continue_descent(

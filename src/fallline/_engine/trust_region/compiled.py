@@ -25,7 +25,7 @@ from ..constrained.batched_cond import step_where
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..rounding import POINT_ERROR_IN_EPSILONS
 from .spectral import Model, newton_model, spectral_step
-from .step import VALUE_ROUNDINGS, Box, Iterate, TrialStep, accept_or_reject_step
+from .step import Box, Iterate, TrialStep, accept_or_reject_step
 from .truncated import equilibrating_scale, truncated_cg_step
 
 __all__ = ["TracedOracle", "TrustRegion"]
@@ -33,12 +33,9 @@ __all__ = ["TracedOracle", "TrustRegion"]
 _LANCZOS_STEPS = 48  # of Lanczos' method: they find an eigenvalue that is 1% of the spectrum's width below the rest
 _ESCAPE_HALVINGS = 24  # halvings of the step along negative curvature, down to the precision of float32
 _CLEARLY_NEGATIVE_FRACTION = 1e-2  # of the largest curvature; float32 leaves far less in a minimum's flat directions
-_NEAR_PROBE_IN_STEPS = 32.0  # Newton steps; beside a minimum as flat as x¹⁶ the value is higher again after so many
-_FAR_PROBE_DISTANCE = 1e-2  # of a variable's size; far enough for a rise that rounding errors cannot hide
 _PRODUCTS_PER_BLOCK = 64  # products that are computed at once; more gain no speed
 # of equilibration at each step, since the state holds no scale; one is exact for a diagonal Hessian
 _EQUILIBRATION_SWEEPS = 2
-_MIN_FAR_PROBE_IN_STEPS = 4 * _NEAR_PROBE_IN_STEPS  # the far probe lies well beyond the near one
 _ESCAPE_ROUNDINGS = 100  # an escape from a saddle must lower the value by this many machine epsilons
 _ESCAPE_NOISE = 1e-3  # the size of the random part of the unit direction in which a saddle is left
 _FLAT_DIRECTIONS = 6  # random ones; a product of variables has the right sign in half of them
@@ -161,41 +158,6 @@ class TrustRegion(Solver):
         if self.is_in_batch:
             return step_where(is_needed, TrustRegion._escape_saddle, current, *parts), calls
         return jax.lax.cond(is_needed, lambda: TrustRegion._escape_saddle(*parts, current), lambda: current), calls
-
-    def falls_beyond_newton_step(
-        self, problem: Problem, state: TrustRegionState, min_gain: ArrayLike = 0.0
-    ) -> Bool[Array, ""]:
-        """Return whether the value keeps falling along Newton's step from a final state.
-
-        The value is tested at two multiples of the step, one near and one far. If both values are lower, the run has
-        not ended at a minimum. It has ended at an inflection point, as in x³, or on an asymptote, as in exp(−x).
-        Without a dense model, the step goes along the gradient.
-
-        A fall that levels off counts only if it exceeds `min_gain`. One that gains twice as much as a straight line
-        would, as beside a saddle, counts however small it is.
-        """
-        oracle = TracedOracle(problem, state.x)
-        flat_x = trees.flatten(state.x)
-        gradient = self.box.projected_gradient(flat_x, state.gradient)
-        model = state.model
-        if model is None:
-            multiply_by_hessian = oracle.products(flat_x)
-            curvature = jnp.vdot(gradient, multiply_by_hessian(gradient))
-            step = -gradient * jnp.vdot(gradient, gradient) / jnp.abs(curvature)  # to the Cauchy point
-        else:
-            gradient_in_eigenbasis = model.to_coordinates(gradient / model.scale)
-            step = model.newton_step(gradient_in_eigenbasis)
-
-        relative_step_length = jnp.max(jnp.abs(step) / jnp.maximum(jnp.abs(flat_x), 1))
-        far_multiple = jnp.maximum(_MIN_FAR_PROBE_IN_STEPS, _FAR_PROBE_DISTANCE / relative_step_length)
-        multiples = jnp.stack([_NEAR_PROBE_IN_STEPS, far_multiple])
-        points = jnp.clip(flat_x + multiples[:, None] * step, *self.box)
-        values = jax.vmap(lambda point: problem.value(oracle.unflatten(point)))(points)
-
-        value_error = VALUE_ROUNDINGS * oracle.machine_epsilon * jnp.abs(state.value)
-        near_gain, far_gain = state.value - values
-        is_accelerating = far_gain * _NEAR_PROBE_IN_STEPS > 2 * near_gain * far_multiple
-        return (near_gain > value_error) & (far_gain > value_error) & (is_accelerating | (far_gain > min_gain))
 
     def _escape_saddle(self, problem: Problem, template: PyTree, current: Iterate) -> Iterate:
         """Search for a lower point along the most negative curvature, or along flat directions.

@@ -10,6 +10,7 @@ import numpy as np
 from jaxtyping import Array
 
 from ....core.arrays import trees
+from ....core.objectives.constrained import Constrained
 from ....core.objectives.problem import Problem
 from ....core.tracing.pieces import Pieces
 from ....core.tracing.smoothness import find_nonsmooth_operations
@@ -24,6 +25,10 @@ from .compiled_valley import Valley, descend_valley
 
 __all__ = ["has_unexplained_flatness"]
 
+_NEAR_PROBE_IN_STEPS = 32.0  # Newton steps; beside a minimum as flat as x¹⁶ the value is higher again after so many
+_MIN_FAR_PROBE_IN_STEPS = 4 * _NEAR_PROBE_IN_STEPS  # The far probe lies well beyond the near one.
+_FAR_PROBE_DISTANCE = 1e-2  # of a variable's size; far enough for a rise that rounding errors cannot hide
+_EXACT_FIT_ERROR = 3  # in machine epsilons, of each term; a line on a large offset can fit a curve within ten
 _NUM_DOUBLINGS = 22  # of a probe's distance, from half a variable's size to a million sizes
 _MIN_ONSET_RATIO = 1e4  # of the changes at two successive distances; a minimum as flat as x¹⁰ has 1e3
 _MIRROR_FACTOR = -0.01  # On a floor that falls as 1/x, it gains a hundred times as much as all the way to infinity.
@@ -51,7 +56,7 @@ def has_unexplained_flatness(
     has_run_away = end.has_runaway_variables() | end.is_on_joint_asymptote()
     is_unexplained = end.has_dormant_variables() | end.is_curved_saddle() | end.hides_data_in_rounding()
     has_missed_data = (has_run_away | end.has_variables_in_wrong_units()) & ~end.is_exact_fit
-    return is_unexplained | has_missed_data | end.has_stalled()
+    return is_unexplained | has_missed_data | end.falls_beyond_newton_step() | end.has_stalled()
 
 
 class _EndOfRun:
@@ -68,14 +73,18 @@ class _EndOfRun:
         self.box = box
         self.x = trees.flatten(state.x)
         self.start_sizes = jnp.maximum(jnp.abs(start), 1)
+        self.sizes = jnp.maximum(jnp.abs(self.x), 1)
         self.is_free = jnp.broadcast_to(box.is_free(self.x, state.gradient), self.x.shape)
         self.model, self.suspects, self.curvatures = model_flat_subspace(self.oracle, state, self.is_free)
+        slopes = box.projected_gradient(self.x, state.gradient)
+        self.newton_step = self.model.newton_step(self.model.to_coordinates(slopes / self.model.scale))
+        self.step_length = jnp.max(jnp.abs(self.newton_step) / self.sizes)
         self.is_singular = self.model.eigenvalues[0] <= self.model.eigenvalue_error
         self.tolerance = default_tolerance(self.oracle.machine_epsilon)
         self.terms = self.curvatures @ self.x**2
 
         # A large offset in the data inflates both bounds, so only rounding errors may be left of the residuals.
-        rounding_level = (VALUE_ROUNDINGS * self.oracle.machine_epsilon) ** 2 * self.terms
+        rounding_level = (_EXACT_FIT_ERROR * self.oracle.machine_epsilon) ** 2 * self.terms
         self.is_exact_fit = abs(state.value) <= jnp.minimum(self.tolerance**2 * abs(state.first_value), rounding_level)
         self.has_hinges = bool(find_nonsmooth_operations(objective.value, state.x))
         self.first_gradient = trees.flatten(objective.gradient(self.oracle.unflatten(start)))
@@ -120,6 +129,21 @@ class _EndOfRun:
         # A hinge is a reason if the value can rise behind it, as for a dead ReLU unit but not a dead k-means center.
         can_rise = _holds_for_any(lambda index: change_at(index) > min_change, num_probes)
         return _holds_for_any(lambda index: change_at(index) < -min_change, ~can_rise * num_probes)
+
+    def falls_beyond_newton_step(self) -> Array:
+        """Return whether the value is lower at a near and a far multiple of Newton's step, as on x³ or on e⁻ˣ."""
+        value = self.state.value
+        far_multiple = jnp.maximum(_MIN_FAR_PROBE_IN_STEPS, _FAR_PROBE_DISTANCE / self.step_length)
+        multiples = jnp.stack([_NEAR_PROBE_IN_STEPS, far_multiple])
+        points = self.x + multiples[:, None] * self.newton_step
+        near_gain, far_gain = value - jax.vmap(self._value_within_bounds)(points)
+        value_error = VALUE_ROUNDINGS * self.oracle.machine_epsilon * jnp.abs(value)
+
+        # The barrier method stops at its tolerance, where a weight on its way to 0 can still gain a little. A fall that
+        # gains twice as much as a straight line would, as beside a saddle, counts however small it is.
+        min_gain = self.tolerance * jnp.abs(value) if isinstance(self.objective, Constrained) else 0
+        is_accelerating = far_gain * _NEAR_PROBE_IN_STEPS > 2 * near_gain * far_multiple
+        return (near_gain > value_error) & (far_gain > value_error) & (is_accelerating | (far_gain > min_gain))
 
     def has_stalled(self) -> Array:
         """Return whether the value falls along a valley whose curvature is lost in the Hessian's rounding errors."""
@@ -228,12 +252,10 @@ class _EndOfRun:
         x, state, model = self.x, self.state, self.model
         negligible = self.tolerance * jnp.abs(state.value)
         min_rise = _MIN_INWARD_RISE * self.tolerance * (jnp.abs(state.value) + jnp.abs(state.first_value))
-        sizes = jnp.maximum(jnp.abs(x), 1)
-        step = model.newton_step(model.to_coordinates(self.box.projected_gradient(x, state.gradient) / model.scale))
 
         coordinates = model.to_coordinates(model.scale * x)
         flat_part = model.to_step(coordinates * (model.eigenvalues * coordinates**2 <= negligible))
-        moves = jnp.stack([flat_part, *(multiple * step for multiple in _STEP_MULTIPLES)])
+        moves = jnp.stack([flat_part, *(multiple * self.newton_step for multiple in _STEP_MULTIPLES)])
 
         def change_after(move: Array) -> Array:
             return self._value_within_bounds(x + move) - state.value
@@ -246,13 +268,13 @@ class _EndOfRun:
             return is_within_bounds & is_smooth & (outward <= negligible) & (inward > min_rise)
 
         def can_go_alone(index: Array) -> Array:
-            move = (jnp.arange(x.size) == index) * _EDGE_DISTANCE * sizes
+            move = (jnp.arange(x.size) == index) * _EDGE_DISTANCE * self.sizes
             changes = jax.lax.map(change_after, jnp.stack([move, -move]))
             is_unused = jnp.all(jnp.abs(changes) <= negligible)
             is_no_higher = (changes <= negligible) | ~jnp.isfinite(changes)  # The limit itself may overflow.
             return ~is_unused & jnp.any(is_no_higher)
 
-        is_step_long = jnp.any(jnp.abs(step) > _MIN_ASYMPTOTE_STEP * sizes)
+        is_step_long = self.step_length > _MIN_ASYMPTOTE_STEP
         is_on_asymptote = _holds_for_any(is_one_sided, 1 + is_step_long * len(_STEP_MULTIPLES))
         return is_on_asymptote & ~_holds_for_any(can_go_alone, is_on_asymptote * x.size)
 
@@ -265,7 +287,7 @@ class _EndOfRun:
 
         # The model's scale hides a variable without curvature, so the directions are compared in the variables' sizes.
         directions = model.eigenvectors.T / model.scale
-        norms = jnp.max(jnp.abs(directions) / jnp.maximum(jnp.abs(x), 1), axis=1)
+        norms = jnp.max(jnp.abs(directions) / self.sizes, axis=1)
         curvatures = jnp.where(model.eigenvalues > model.eigenvalue_error, model.eigenvalues / norms**2, 0)
         is_flat = curvatures <= self.tolerance * curvatures.max()
         flattest = jnp.argsort(curvatures)
