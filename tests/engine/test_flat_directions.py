@@ -897,7 +897,7 @@ def test_a_step_that_has_left_the_data_is_no_success_in_jit(x32):
     assert solve(step([2, 0.7, 9, 1], times, np)).success
 
 
-def power_law(p, t, xp):
+def plain_power(p, t, xp):
     return p[0] * t ** p[1] + p[2]
 
 
@@ -908,7 +908,7 @@ def two_decays(p, t, xp):
 @pytest.mark.parametrize(
     ("model", "times", "start", "shapes"),
     [
-        (power_law, np.linspace(1, 50, 50), [1, 0.5, 1], [[1, -0.4, 0], [-1, -0.4, 0], [1, -0.15, 0], [1, 0.7, 0]]),
+        (plain_power, np.linspace(1, 50, 50), [1, 0.5, 1], [[1, -0.4, 0], [-1, -0.4, 0], [1, -0.15, 0], [1, 0.7, 0]]),
         pytest.param(
             two_decays,
             np.linspace(0, 10, 60),
