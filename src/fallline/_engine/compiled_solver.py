@@ -72,9 +72,8 @@ class CompiledSolver:
         # Under `vmap`, histories would fill the memory, so nothing is recorded unless the user asks for it.
         is_history_requested = self.options.record is not None
         options = self.options if is_history_requested else dataclasses.replace(self.options, record=())
-        option_keywords = vars(options)
         raw_solution = loop.run(
-            prepared_for_loop, start, method, steps=self.steps, checkpoint=checkpoint, **option_keywords
+            prepared_for_loop, start, method, steps=self.steps, checkpoint=checkpoint, **vars(options)
         )
         checked_solution = self._correct_status(raw_solution, detached_problem, start)
 

@@ -146,7 +146,7 @@ class _EndOfRun:
         return (near_gain > value_error) & (far_gain > value_error) & (is_accelerating | (far_gain > min_gain))
 
     def has_stalled(self) -> Array:
-        """Return whether the value falls along a valley whose curvature is lost in the Hessian's rounding errors."""
+        """Return whether the value falls along a valley in which the rounding errors have stopped the run."""
         x, value, eps = self.x, self.state.value, self.oracle.machine_epsilon
 
         # Where a variable goes to 0 with the value, as in x⁴, its rounding error at the start limits the accuracy.
@@ -161,7 +161,8 @@ class _EndOfRun:
             return descend_valley(self.oracle, self.box, x, self.suspects) < value - min_gain - noise
 
         is_narrow = self.model.eigenvalues[0] <= self.tolerance * self.model.eigenvalues[-1]
-        return _holds_for_any(falls_beyond_noise, 1 * is_narrow)
+        is_unfinished = ~self.is_exact_fit & (self.model.gain(self.model.gradient_coordinates) > min_gain)
+        return _holds_for_any(falls_beyond_noise, 1 * (is_narrow | is_unfinished))
 
     def hides_data_in_rounding(self) -> Array:
         """Return whether terms cancel whose rounding errors exceed the value at 0, as factors far above the data do."""
