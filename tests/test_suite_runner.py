@@ -64,3 +64,13 @@ def test_a_tool_that_does_not_run_keeps_its_recorded_rows(run, monkeypatch):
     recorded = {"tool": {"ours": {"right": 5}, "removed": {"right": 1}}, "runs: ours": {"1": "right"}}
     monkeypatch.setattr("benchmarks.suites.runner.read_recorded", lambda: recorded)
     assert run("--tools", "another") == ([], {"tool": {"ours": {"right": 5}}, "runs: ours": {"1": "right"}})
+
+
+def test_a_contest_judges_each_tool_by_the_best_of_all(run, monkeypatch):
+    contest = importlib.import_module("benchmarks.suites.contest")
+    tables = {}
+    monkeypatch.setattr("benchmarks.suites.runner.record", tables.__setitem__)
+    monkeypatch.setattr("sys.argv", ["suite", "--no-times"])
+    tools = {"ours": contest.Score, "peer": lambda _: contest.Score(6)}
+    contest.run_contest({str(i): lambda i=i: i for i in range(10)}, tools, "error", lambda value, best: value == best)
+    assert {name: row["right"] for name, row in tables["tool"].items()} == {"ours": 3, "peer": 2}
