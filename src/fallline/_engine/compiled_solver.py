@@ -99,7 +99,7 @@ class CompiledSolver:
 @jit_adaptive_effort  # Under `vmap` alone, each of these many operations would be compiled separately.
 def _is_refuted(method: TrustRegion, problem: Problem, state: TrustRegionState, start: PyTree) -> Array:
     """Return whether the value still falls from the end of a run, as on x³, or is flat without a reason."""
-    if state.model is not None:  # A least-squares model has the largest scales of the whole run, which hide curvature.
+    if state.model is not None:  # It is from before the last step, and for least squares has the run's largest scales.
         state = method.examine(problem, state.x, state.first_value)
     return has_unexplained_flatness(problem, problem, state, trees.flatten(start), method.box)
 

@@ -53,7 +53,7 @@ def has_unexplained_flatness(
     With constraints, `problem` is the reduced problem of the user's `objective`. Otherwise they are the same.
     """
     end = _EndOfRun(problem, objective, state, start, box)
-    has_run_away = end.has_runaway_variables() | end.is_on_joint_asymptote()
+    has_run_away = end.has_runaway_variables() | end.has_false_edge() | end.is_on_joint_asymptote()
     is_unexplained = end.has_dormant_variables() | end.is_curved_saddle() | end.hides_data_in_rounding()
     has_missed_data = (has_run_away | end.has_variables_in_wrong_units()) & ~end.is_exact_fit
     return is_unexplained | has_missed_data | end.falls_beyond_newton_step() | end.has_stalled()
@@ -68,8 +68,7 @@ class _EndOfRun:
     def __init__(self, problem: Problem, objective: Problem, state: TrustRegionState, start: Array, box: Box):
         self.oracle = TracedOracle(problem, state.x)
         self.objective = objective
-        self.state = state
-        self.start = start
+        self.state, self.start = state, start
         self.box = box
         self.x = trees.flatten(state.x)
         self.start_sizes = jnp.maximum(jnp.abs(start), 1)
@@ -91,6 +90,8 @@ class _EndOfRun:
         self.negligible = self.tolerance * jnp.minimum(jnp.abs(state.value), jnp.abs(state.first_value))
         self.had_no_effect = jnp.abs(self.first_gradient) * self.start_sizes <= self.negligible
         self.has_no_effect = self.curvatures * self.x**2 <= self.negligible
+        self.has_lost_effect = self.has_no_effect & ~self.had_no_effect
+        self.growths = self.is_free * jnp.abs(self.x) / self.start_sizes
 
     def _value_within_bounds(self, flat_point: Array) -> Array:
         point = jnp.clip(flat_point, self.box.lower, self.box.upper)
@@ -208,30 +209,31 @@ class _EndOfRun:
         num_pairs = is_level.sum()
         return _holds_for_any(is_in_wrong_units, (num_pairs <= MAX_SCALINGS) * 4 * num_pairs)
 
-    def has_runaway_variables(self) -> Array:
-        """Return whether variables have grown along a flat valley that is no symmetry.
+    def has_false_edge(self) -> Array:
+        """Return whether a variable has lost its effect by growing, although its limit is no optimum at an edge."""
+        x, value = self.x, self.state.value
+        is_near_infinity = self.has_lost_effect & (self.growths > MIN_GROWTH)
+        is_stray = self.has_lost_effect & (self.growths > _MIN_STRAY_GROWTH) & (not self.has_hinges)
 
-        A variable that has lost its effect may be at the edge of its range, unless the value goes on falling beyond
-        infinity, where it has the other sign.
-        """
-        x, state = self.x, self.state
-        growths = self.is_free * jnp.abs(x) / self.start_sizes
-        has_lost_effect = self.has_no_effect & ~self.had_no_effect
-        is_near_infinity = has_lost_effect & (growths > MIN_GROWTH)
-        is_stray = has_lost_effect & (growths > _MIN_STRAY_GROWTH) & (not self.has_hinges)
-        has_grown = (~has_lost_effect & (growths > MIN_FLOAT32_GROWTH))[self.suspects]
-
-        def falls_beyond_infinity(_: Array) -> Array:
+        def falls_beyond_infinity(_: Array) -> Array:  # There the variable has the other sign.
             mirrored = jnp.where(is_near_infinity, _MIRROR_FACTOR * x, x)
-            return self._value_within_bounds(mirrored) < state.value - self.negligible
+            return self._value_within_bounds(mirrored) < value - self.negligible
 
         def can_return_to_start(rank: Array) -> Array:  # The height of a peak outside the data can, unlike an edge.
             index = jnp.argsort(~is_stray)[rank]
-            return self._value_within_bounds(x.at[index].set(self.start[index])) <= state.value + self.negligible
+            return self._value_within_bounds(x.at[index].set(self.start[index])) <= value + self.negligible
+
+        keeps_falling = _holds_for_any(falls_beyond_infinity, 1 * is_near_infinity.any())
+        return keeps_falling | _holds_for_any(can_return_to_start, is_stray.sum())
+
+    def has_runaway_variables(self) -> Array:
+        """Return whether variables have grown along a flat valley that is no symmetry."""
+        x, state, is_huge = self.x, self.state, self.growths > MIN_GROWTH
+        has_grown = (~self.has_lost_effect & (self.growths > MIN_FLOAT32_GROWTH))[self.suspects]
 
         def is_no_symmetry(_: Array) -> Array:
-            valley = Valley(self.oracle, state, self.box, self.suspects, has_grown, has_lost_effect)
-            are_several_huge = jnp.sum(valley.is_loose & has_grown & (growths[self.suspects] > MIN_GROWTH)) > 1
+            valley = Valley(self.oracle, state, self.box, self.suspects, has_grown, self.has_lost_effect)
+            are_several_huge = jnp.sum(valley.is_loose & has_grown & is_huge[self.suspects]) > 1
 
             # In the rounding errors of a large offset, no probe can tell a symmetry from a valley.
             is_noisy = self.oracle.machine_epsilon * jnp.sqrt(self.terms * jnp.abs(state.value)) > self.negligible
@@ -239,10 +241,8 @@ class _EndOfRun:
 
         # Along a symmetry, such as that of collinear columns, the terms stay about as large as the data that they fit.
         has_huge_term = self.curvatures * x**2 > MIN_GROWTH**2 * (jnp.abs(state.first_value) + jnp.abs(state.value))
-        do_huge_terms_cancel = self.is_singular & (jnp.sum((growths > MIN_GROWTH) & has_huge_term) > 1)
-        keeps_falling = _holds_for_any(falls_beyond_infinity, 1 * is_near_infinity.any())
-        is_no_edge = keeps_falling | _holds_for_any(can_return_to_start, is_stray.sum())
-        return do_huge_terms_cancel | is_no_edge | _holds_for_any(is_no_symmetry, 1 * has_grown.any())
+        do_huge_terms_cancel = self.is_singular & (jnp.sum(is_huge & has_huge_term) > 1)
+        return do_huge_terms_cancel | _holds_for_any(is_no_symmetry, 1 * has_grown.any())
 
     def is_on_joint_asymptote(self) -> Array:
         """Return whether the value is level along a move and rises against it, as for one separated class.
