@@ -24,7 +24,7 @@ from ..results.status import Ending
 
 NO_MINIMUM = (
     "no minimum: in the last rounds, the examples' clipped gradients were far from canceling. "
-    "Standardize the columns and the targets by public figures, or take more rounds"
+    "Standardize the columns and the targets by public figures, or take more rounds with `restart=1`"
 )
 WORSE_THAN_START = (
     "worse than the start: the noisy changes of the examples' losses show that their mean has risen. "
