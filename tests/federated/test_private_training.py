@@ -166,3 +166,11 @@ def test_votes_on_other_rows_get_other_noise_from_the_same_key(monkeypatch):
     verdicts = [passes(target) for target in range(40)]
     assert 10 <= sum(verdicts) <= 30
     assert verdicts == [passes(target) for target in range(40)]
+
+
+@pytest.mark.parametrize("argument", ["clients", "held_out"])
+def test_a_row_with_nan_is_refused_and_does_not_remove_its_client(argument):
+    data = {"clients": CLIENTS, "held_out": CLIENTS}
+    data[argument] = [CLIENTS[0], np.append(CLIENTS[1], np.nan)]
+    with pytest.raises(InputError, match=f"{argument}.*(NaN|finite)"):
+        train(location, np.zeros(1), method=fd.diff2(), **data)

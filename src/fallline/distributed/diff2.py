@@ -34,7 +34,7 @@ asked for. The privacy does not cover:
   one, and the proof is for real numbers, not for floating-point ones;
 - losses that you ask for, also by a stopping rule or a `race`, and checkpoints, which are as secret as the data;
 - tuning: every further run on the same data spends its own ε;
-- the clients' sizes, whether their data are finite, and the time that a round takes;
+- the clients' sizes, the refusal of data that are not finite, and the time that a round takes;
 - the server, unless `noise_by="each"`, which is the default on real machines. A node then answers each round of a run
   once, but it joins any new run that the server begins.
 

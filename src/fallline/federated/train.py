@@ -104,7 +104,7 @@ def train(
       same first batch.
 
     **Returns:** a `Trained`; print it. A server leaves out a client whose data or replies are not finite, and a warning
-    names it. Without a server such data are rejected, and such a reply ends the run as diverged.
+    names it. A private run rejects such data. So does a run without a server, which such a reply ends as diverged.
 
     **Raises:** `InputError` before anything is compiled, for example for a client without examples.
     """

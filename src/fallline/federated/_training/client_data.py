@@ -98,8 +98,8 @@ def read_clients(
     are_finite = np.array([is_finite(client_rows) for client_rows in zip(training, testing, strict=True)])
     client_weights = _compute_client_weights(method, weighting, training)
 
-    # A server can leave out clients whose data are not finite, as long as another client has a positive weight.
-    can_leave_out = isinstance(method, Federation) and client_weights[are_finite].any()
+    # A private model must not show by the absence of a whole client that one of its rows is not finite.
+    can_leave_out = isinstance(method, Federation) and not method.is_private and client_weights[are_finite].any()
     if not can_leave_out:
         inputs.check_finite("clients", convert_client_data(unsplit_data))
         inputs.check_finite("held_out", testing)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import itertools
 import operator
 from collections.abc import Callable
 from typing import NamedTuple, cast
@@ -121,8 +120,7 @@ def train_in_jax(
             user_model, data, models, plan.conditioning, answer_in_solver_variables
         )
     if isinstance(plan.solver, Diff2) and not is_evaluated and not failure_reasons:
-        test_rows = list(itertools.compress(data.testing, data.is_finite))
-        failure_reasons = explain_private_gain(plan.solver, problem, models.common, test_rows, key)
+        failure_reasons = explain_private_gain(plan.solver, problem, models.common, data.testing, key)
 
     data_warnings = ()
     if is_evaluated:
