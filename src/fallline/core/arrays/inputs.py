@@ -429,7 +429,7 @@ def _check_array_entries(name: str, array: np.ndarray, *, refuses_infinity: bool
 
     if np.isnan(extremes).any():
         got = f"{trees.describe_array(array)} with {int(np.isnan(array).sum())} NaN"
-        raise InputError(name, got, expected="no NaN (mask missing entries)")
+        raise InputError(name, got, expected="no NaN (fill missing entries, or drop their rows)")
     if refuses_infinity and np.isinf(extremes).any():
         got = f"{trees.describe_array(array)} with {int(np.isinf(array).sum())} infinite entries"
         raise InputError(name, got, expected="finite numbers")
