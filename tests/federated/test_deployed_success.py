@@ -130,6 +130,17 @@ def test_the_mean_of_unlike_nodes_succeeds_only_if_it_is_trained(library):
     assert fit(0.1).success
 
 
+def test_k_means_with_an_empty_cluster_is_no_success():
+    def loss(centers, batch):
+        return ((batch[:, None] - centers) ** 2).sum(2).min(1)
+
+    def train_from(centers):
+        return run(loss, centers, X, NOISE, wrap=lambda rows: rows[0])[0]
+
+    assert "empty cluster" in train_from(X[:2] + np.float32([[0], [30]])).shortfalls[0]
+    assert train_from(X[:2]).success
+
+
 def test_a_private_run_is_no_success_since_the_nodes_compare_no_constant():
     loss, model = linear("jax", 1, squares, squares)
     fit, _, _ = run(loss, model, X, NOISE, method=fd.diff2(1.0, rounds=4))

@@ -230,6 +230,28 @@ def test_an_unsupervised_model_succeeds_only_if_it_is_trained(library, kind, req
     assert trained.success and trained.mean_loss == pytest.approx(minimum, rel=0.15)
 
 
+@pytest.mark.parametrize("start", ["far", "equal", "rows"])
+@pytest.mark.parametrize(("library", "is_transposed"), [("jax", False), ("jax", True), ("torch", False)])
+def test_k_means_with_an_empty_cluster_is_no_success(library, is_transposed, start, request):
+    centers = np.eye(3, 6, dtype=np.float32)
+    rows = np.tile(centers, (100, 1)) + 0.1 * np.random.default_rng(0).standard_normal((300, 6), np.float32)
+    model = {"far": np.float32([[-1], [-3], [-4]]) + 0 * centers, "equal": 0 * centers, "rows": rows[:3]}[start]
+    if library == "torch":
+        torch = request.getfixturevalue("torch")
+        model = torch.nn.ParameterList([torch.tensor(model)])
+
+    def loss(model, rows):
+        if library == "torch":
+            return unsupervised_loss("k-means", torch, model[0], rows)
+        return unsupervised_loss("k-means", jax.numpy, model.T if is_transposed else model, rows)
+
+    fit = train(loss, model.T if is_transposed else model, np.split(rows, [100]), fed_avg(0.2), rounds=15)
+    if start == "rows":
+        assert fit.success and fit.mean_loss == pytest.approx(0.06, rel=0.15)
+    else:
+        assert "empty cluster" in fit.shortfalls[0]
+
+
 def test_a_random_autoencoder_that_beats_shuffled_rows_is_no_success(torch):
     model = torch.nn.Sequential(torch.nn.Linear(6, 1), torch.nn.Linear(1, 6))
     for layer in model:

@@ -38,7 +38,8 @@ from .._training.constant_fit import (
     repeat_row,
     unflatten_arrays,
 )
-from .._training.extrapolation import TRIAL_COUNT, TrialModel, compute_trial_losses, explain_unfinished_fit
+from .._training.extrapolation import TRIAL_COUNT, compute_trial_losses, explain_unfinished_fit
+from .._training.idle_rows import TrialModel
 from .._training.shuffling import UNMEASURED, ShuffleTest, Unshuffled, run_shuffle_test
 from .agreement import Agreement, NodeMessage
 from .messenger import Messenger
@@ -111,25 +112,28 @@ class NodeBaseline:
         has_targets = bool(report) and report["spread"] > ROUNDING * abs(report["constant"])
         if has_targets:
             return header
-        on_training_rows = NodeBaseline(self._agreement, self._site, is_held_out=False)
-        return header | self._test_by_shuffling(model, statistics) | on_training_rows._extrapolate(model, statistics)
 
-    def _test_by_shuffling(self, model: PyTree, statistics: PyTree) -> dict[str, object]:
-        """Report the permutation test, or that the model needs none."""
-        test = UNMEASURED
+        test = self._test_by_shuffling(model, statistics)
+        if isinstance(test, Unshuffled):
+            header["centered_loss"] = test.constant
+        else:
+            header |= dict(zip(_SHUFFLE_FIELDS, (*test, sum(self._sizes)), strict=True))
+        on_training_rows = NodeBaseline(self._agreement, self._site, is_held_out=False)
+        return header | on_training_rows._extrapolate(model, statistics, test)
+
+    def _test_by_shuffling(self, model: PyTree, statistics: PyTree) -> ShuffleTest | Unshuffled:
+        """Run the permutation test, unless the model needs none."""
         with contextlib.suppress(Exception):  # The loss may refuse changed rows in any way.
-            test = run_shuffle_test(
+            return run_shuffle_test(
                 self._batches,
                 None,
                 model,
                 functools.partial(self._mean_loss, model, statistics),
                 lambda x, row: self._site.compute_batch_loss(x, row, self._agreement.user_model.statistics),
             )
-        if isinstance(test, Unshuffled):
-            return {"centered_loss": test.constant}
-        return dict(zip(_SHUFFLE_FIELDS, (*test, sum(self._sizes)), strict=True))
+        return UNMEASURED
 
-    def _extrapolate(self, model: PyTree, statistics: PyTree) -> dict[str, object]:
+    def _extrapolate(self, model: PyTree, statistics: PyTree, test: ShuffleTest | Unshuffled) -> dict[str, object]:
         """Report the losses of the trial models, unless the rows are too few."""
         if sum(self._sizes) < MIN_REPORTED_ROWS:
             return {"has_few_rows": True}
@@ -137,7 +141,8 @@ class NodeBaseline:
         def compute_loss(trial: TrialModel) -> float:
             return self._mean_loss(trial(self._agreement.x, model), statistics, self._batches)
 
-        return {"trial_losses": compute_trial_losses(compute_loss)}
+        shapes = [array.shape for array in jax.tree.leaves(model)]
+        return {"trial_losses": compute_trial_losses(compute_loss, test, shapes)}
 
     def _compare_with_constant(self, model: PyTree, statistics: PyTree) -> dict[str, float]:
         """Describe the node's own best constant. The report is empty if there is none."""

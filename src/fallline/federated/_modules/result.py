@@ -27,7 +27,8 @@ from .._training.assessment import (
     has_class_targets,
 )
 from .._training.constant_fit import SPREAD_ROWS
-from .._training.extrapolation import TrialModel, compute_trial_losses, explain_unfinished_fit
+from .._training.extrapolation import compute_trial_losses, explain_unfinished_fit
+from .._training.idle_rows import TrialModel
 from .._training.result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from .._training.shuffling import ShuffleTest, Unshuffled, run_shuffle_test
 from ..clients import take_rows
@@ -235,7 +236,7 @@ def _check_training_loss(
             return failures
         test = _test_by_shuffling(simulation, models, is_personal=copies > 1)
         failures = test.explain_failure(shapes, copies, rows, is_held_out=bool(simulation.test_data))
-        return failures or explain_unfinished_fit(compute_trial_losses(estimate_trial), test)
+        return failures or explain_unfinished_fit(compute_trial_losses(estimate_trial, test, shapes), test)
 
     constant_loss = _estimate_constant_loss(simulation, models, constant)
     ablated_loss = None if constant.weights is None else estimate(weights_of, constant.transform)

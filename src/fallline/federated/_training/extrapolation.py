@@ -17,22 +17,24 @@ from jaxtyping import PyTree
 from ...core.arrays import _arrays as arrays
 from .assessment import is_clearly_above
 from .constant_fit import ROUNDING
+from .idle_rows import MAX_TESTED_ROWS, TrialModel, compute_relocated_losses
 from .shuffling import ShuffleTest, Unshuffled
-
-TrialModel = Callable[[PyTree, PyTree], PyTree]  # a function of the initial and the trained weights
 
 # The largest t finishes a run whose gain is just above rounding. One of them gains 64% of what a parabola allows.
 _EXTENSIONS = [4.0**exponent for exponent in range(-7, 10)]
-TRIAL_COUNT = 3 + 2 * len(_EXTENSIONS)  # The initial model, the trained one and 0 come first.
+TRIAL_COUNT = 3 + 2 * len(_EXTENSIONS) + MAX_TESTED_ROWS  # The initial model, the trained one and 0 come first.
 
 _MAX_RISE = 10  # times the run's losses; longer extensions would only cost time, and overflow
 _NEGLIGIBLE_GAIN = 0.01  # of the loss; the start was then near a minimum, and a sample's noise can leave as much
 _REMAINING_GAIN = 0.2  # of the gain on a constant; with less left, principal components or clusters can be used
+_MIN_RELOCATION_GAIN = 10 * ROUNDING  # of the loss; to split one of many clusters in many dimensions gains little
 _EXACT_FIT = 1e-9  # of the run's gain; a loss that is this near 0 can be lowered by a large factor to no purpose
 
 
-def compute_trial_losses(compute_loss: Callable[[TrialModel], float]) -> list[float]:
-    """Return the training losses of the initial model, the trained one, 0 and the extended runs; NaN where unknown."""
+def compute_trial_losses(
+    compute_loss: Callable[[TrialModel], float], test: ShuffleTest | Unshuffled, shapes: Sequence[Sequence[int]]
+) -> list[float]:
+    """Return the training losses of the initial model, the trained one, 0 and the other trials; NaN where unknown."""
 
     def extend(extension: float, start: PyTree, trained: PyTree) -> PyTree:
         return jax.tree.map(lambda x0, x: x + extension * (x - x0), start, trained)
@@ -56,7 +58,9 @@ def compute_trial_losses(compute_loss: Callable[[TrialModel], float]) -> list[fl
         for extension in _EXTENSIONS:
             losses.append(np.nan if is_too_far else try_loss(functools.partial(trial, extension)))
             is_too_far = not losses[-1] < _MAX_RISE * max(abs(start), abs(final))
-    return losses
+    if isinstance(test, ShuffleTest):  # Such a model may be a network, whose dead units are harmless.
+        return losses + [np.nan] * MAX_TESTED_ROWS
+    return losses + compute_relocated_losses(try_loss, final, shapes)
 
 
 def explain_unfinished_fit(trial_losses: Sequence[float], test: ShuffleTest | Unshuffled) -> tuple[str, ...]:
@@ -68,6 +72,12 @@ def explain_unfinished_fit(trial_losses: Sequence[float], test: ShuffleTest | Un
     gain = start - final
     if not abs(gain) > ROUNDING * abs(final):
         return (f"the training has not changed the loss {final:.4g}: raise the step size, unless x0 is a minimum",)
+
+    if final - np.fmin.reduce(others[-MAX_TESTED_ROWS:]) > _MIN_RELOCATION_GAIN * abs(final):
+        return (
+            "no minimum: some weights have no effect, like the center of an empty cluster, and lower the training loss "
+            "if they are moved beside others: start each center at a different row of the data",
+        )
 
     best = min([final, *filter(np.isfinite, others)])
     if isinstance(test, Unshuffled):

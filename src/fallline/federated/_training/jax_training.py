@@ -41,7 +41,8 @@ from ..trained import Trained, mean_ignoring_nan
 from .assessment import Gain, compute_training_loss, explain_held_out_failure, find_failure_reasons, find_overfitting
 from .client_data import ClientData
 from .constant_fit import MAX_FITTED_ROWS
-from .extrapolation import TrialModel, compute_trial_losses, explain_unfinished_fit
+from .extrapolation import compute_trial_losses, explain_unfinished_fit
+from .idle_rows import TrialModel
 from .jax_constant import ConstantModel, find_constant_models
 from .private_gain import explain_private_gain
 from .restarts import read_step_size, refuse_other_privacy_plan, start_in_jax
@@ -116,9 +117,8 @@ def train_in_jax(
     )
 
     if is_evaluated and not constants and not failure_reasons:
-        failure_reasons = _test_without_constant(
-            user_model, data, models, plan.conditioning, answer_in_solver_variables
-        )
+        initial_x = to_model_variables(plan.conditioning.start)
+        failure_reasons = _test_without_constant(problem, user_model, data, initial_x, models)
     if isinstance(plan.solver, Diff2) and not is_evaluated and not failure_reasons:
         failure_reasons = explain_private_gain(plan.solver, problem, models.common, data.testing, key)
 
@@ -450,10 +450,10 @@ def _select_tested_clients(data: ClientData, models: _Models) -> tuple[np.ndarra
 
 
 def _test_without_constant(
-    user_model: UserModel, data: ClientData, models: _Models, setup: ConditionedSetup, answer: Answer
+    problem: Clients, user_model: UserModel, data: ClientData, start: PyTree, all_models: _Models
 ) -> tuple[str, ...]:
-    """Test the models by shuffling and by extrapolation. The `answer` has them in the variables of the steps."""
-    clients, models = _select_tested_clients(data, models)
+    """Test the models by shuffling, and by extrapolating their runs from the `start`."""
+    clients, models = _select_tested_clients(data, all_models)
     tables = [(data.testing if data.has_test_rows else data.training)[client] for client in clients]
     stride = max(sum(map(count_examples, tables)) // max(MAX_FITTED_ROWS, MIN_SHUFFLED_ROWS * len(clients)), 1)
 
@@ -475,13 +475,13 @@ def _test_without_constant(
     if failures:
         return failures
 
-    is_personal = answer.personal is not None
-    trained = answer.personal if is_personal else answer.common
+    is_personal = all_models.personal is not None
+    trained = all_models.personal if is_personal else all_models.common
 
     def compute_trial_loss(trial: TrialModel) -> float:
-        return compute_training_loss(setup.problem, trial(setup.start, trained), is_personal=is_personal)
+        return compute_training_loss(problem, trial(start, trained), is_personal=is_personal)
 
-    return explain_unfinished_fit(compute_trial_losses(compute_trial_loss), test)
+    return explain_unfinished_fit(compute_trial_losses(compute_trial_loss, test, shapes), test)
 
 
 def _pose_test_problem(user_model: UserModel, client_rows: list[PyTree], batch_size: int | None) -> Clients:

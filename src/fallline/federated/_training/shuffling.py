@@ -58,7 +58,7 @@ class ShuffleTest(NamedTuple):
             return failures
         return (
             f"the loss {self.loss:.4g} is not below that on shuffled rows, {self.shuffled_loss:.4g}, by more than "
-            f"chance explains: the columns may be unrelated; for a sharper test, {_ADVICE}",
+            f"chance explains: the run may be unfinished, or the columns unrelated; for a sharper test, {_ADVICE}",
         )
 
 
