@@ -103,7 +103,7 @@ def test_a_classifier_from_random_weights_is_as_good_as_on_standardized_columns(
     start = eqx.nn.MLP(3, 3, 16, depth, key=jax.random.key(0))
 
     def fitted(variant):
-        return ff.train(cross_entropy, start, clients_of(variant, CLASSES), method(), held_out=0)
+        return ff.train(cross_entropy, start, clients_of(variant, CLASSES), method())
 
     def accuracy(variant, fit):
         scores = jax.vmap(fit.common)(variant.values(TABLE.reshape(-1, 3)).astype(np.float32))
