@@ -226,6 +226,11 @@ def product_distance(x: Factors, truth: Factors) -> Float[Array, ""]:
     """
     left = jnp.concatenate([x.left, -truth.left], axis=1)
     right = jnp.concatenate([x.right, truth.right], axis=1)
+    if x.left.shape == truth.left.shape:
+        # Close factors are subtracted without an error, so [L − L*, L*] [R, R − R*]ᵀ has no cancellation.
+        are_close = 2 * jnp.linalg.norm(x.left - truth.left) < jnp.linalg.norm(truth.left)
+        left = jnp.where(are_close, jnp.concatenate([x.left - truth.left, truth.left], axis=1), left)
+        right = jnp.where(are_close, jnp.concatenate([x.right, x.right - truth.right], axis=1), right)
     reduced_difference = jnp.linalg.qr(left, mode="r") @ jnp.linalg.qr(right, mode="r").T
     reduced_truth = jnp.linalg.qr(truth.left, mode="r") @ jnp.linalg.qr(truth.right, mode="r").T
     return jnp.linalg.norm(reduced_difference) / jnp.linalg.norm(reduced_truth)
