@@ -302,6 +302,13 @@ def test_relu_local_optimality(variant):
     )
 
 
+@pytest.mark.usefixtures("x64")
+def test_relu_local_optimality_counts_only_the_rows_that_are_fitted_exactly(variant):
+    rows, y, best = least_absolute(variant)
+    conditions = landscape.relu_local_optimality(absolute_errors, best, args=(rows, y))
+    assert len(conditions.multipliers) == 3
+
+
 def test_diversify(variant):
     """Eight units in a plane keep their norms, and point evenly in all directions."""
     rows = variant.values(TABLE[:8, :2])

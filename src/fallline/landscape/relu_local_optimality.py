@@ -64,6 +64,9 @@ _FLAT_TOLERANCE = 1e-4  # a ratio λ_b/μ_b this close to 0 or 1 counts as equal
 _NEGLIGIBLE_JUMP = 1e-3  # times the tolerance for slopes; a smaller jump of the gradient does not bend the loss
 _PARALLEL_TOLERANCE = 1e-6  # relative distance of a gradient's jump from a multiple of the kink's normal
 _RELATIVE_SLOPE_TOLERANCE = 1e-6  # a few orders above the gradients that a converged solver leaves in float64
+_SLOPE_ROUNDINGS = 16  # of the normals' lengths; solving for the multipliers leaves a few in the gradient
+_GAP_ROUNDINGS = 1e4  # of a pre-activation's terms; an ill-conditioned solve for a kink may leave so many
+_NEGLIGIBLE_GAP = 1e-6  # where the terms vanish too; a solver that has converged in float64 leaves less
 _MAX_BALANCING_ROUNDS = 4  # multipliers and limits depend on each other across layers, and settle quickly
 _MAX_FLAT_SIDES = 12  # all their combinations are tested, which takes exponential time
 _MIN_PADDED_LENGTH = 8
@@ -187,7 +190,10 @@ def relu_local_optimality(loss: Problem | Callable[..., Scalar], x: PyTree, *, a
     # Use the smaller of the two scales. Otherwise one large parameter, such as a bias, would loosen the tolerance.
     slope_tolerance = _RELATIVE_SLOPE_TOLERANCE * min(point_scale, loss_scale)
     try:
-        return check_kink_conditions(problem, point, kink_search.gap_indices, slope_tolerance)
+        kinks = _ActiveKinks(problem, point, kink_search.gap_indices)
+        kinks.drop_open_gaps()
+        slope_error = _SLOPE_ROUNDINGS * np.finfo(np.float64).eps * kinks.normal_lengths.sum()
+        return check_kink_conditions(problem, point, kinks.indices, slope_tolerance + slope_error)
     except FloatingPointError:
         raise InputError(
             "loss", got="one with a piece that has no finite gradient at x", expected="smooth pieces"
@@ -210,7 +216,7 @@ class _ActiveKinks:
         self.problem = problem
         self.x = x
         self.indices = indices
-        is_positive = np.asarray(_positive_sides(problem, x))
+        is_positive = np.asarray(_compute_gaps(problem, x)) > 0
         self.is_on_positive_side = is_positive & ~np.isin(np.arange(len(is_positive)), indices)
 
         # Arrays over the kinks are padded to a power of two, so that few lengths need to be compiled.
@@ -237,6 +243,12 @@ class _ActiveKinks:
         """Forget the kinks outside the mask."""
         self.indices = self.indices[mask]
         self.normals = self.normals[mask]
+
+    def drop_open_gaps(self) -> None:
+        """Forget the kinks that seem near only since one variable has a huge slope, as the weight of timestamps has."""
+        gaps = np.asarray(_compute_gaps(self.problem, self.x))[self.indices]
+        terms = np.abs(self.normals) @ np.abs(trees.flatten(self.x))
+        self.restrict_to(np.abs(gaps) <= _GAP_ROUNDINGS * np.finfo(gaps.dtype).eps * terms + _NEGLIGIBLE_GAP)
 
     def compute_gradient_jumps(self, multipliers: np.ndarray) -> Float[np.ndarray, "m n"]:
         """Compute how the gradient jumps across each kink. Kinks in later layers contribute by their multipliers."""
@@ -503,8 +515,8 @@ def _most_interior_multipliers(
 
 
 @jit_with_problem
-def _positive_sides(problem: Problem, x: PyTree) -> Array:
-    return Kinked.of(problem).gaps(x) > 0
+def _compute_gaps(problem: Problem, x: PyTree) -> Array:
+    return Kinked.of(problem).gaps(x)
 
 
 @jit_with_problem
