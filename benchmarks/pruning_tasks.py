@@ -129,7 +129,7 @@ def fit_head(dense: Module, embed: Callable, training: tuple, testing: tuple) ->
         return torch.cat([embed(model, batch) for batch in inputs.split(32)])
 
     features = embed_all(dense, training[0])
-    head = LogisticRegression(C=10 / features.var(0).sum().item(), max_iter=300).fit(features, training[1])
+    head = LogisticRegression(alpha=features.var(0).sum().item() / 10, max_iter=300).fit(features, training[1])
     weights = torch.tensor(head.coef_).float()
     bias = torch.tensor(head.intercept_).float()
     reference = embed_all(dense, testing[0])

@@ -91,7 +91,7 @@ def run_cleanlab(instance: Instance, seed: int, C: float) -> tuple[np.ndarray, b
     trusted_X, trusted_y = instance.trusted
     X = scale(np.vstack([instance.X, trusted_X], dtype=float))
     labels = np.concatenate([instance.labels, trusted_y])
-    probabilities = cross_val_predict(LogisticRegression(C=C, max_iter=500), X, labels, method="predict_proba")
+    probabilities = cross_val_predict(LogisticRegression(alpha=1 / C, max_iter=500), X, labels, method="predict_proba")
     is_doubted = find_label_issues(labels, probabilities, n_jobs=1)
     return np.flatnonzero(is_doubted[: len(instance.labels)]), True
 

@@ -28,7 +28,7 @@ def test_lasso():
 @pytest.mark.slow
 def test_logistic():
     found = LogisticScore(BITS).fit(4, OTHERS)
-    model = LogisticRegression(C=1 / (200 * 1e-3), tol=1e-8).fit(BITS[:, OTHERS], BITS[:, 4])
+    model = LogisticRegression(alpha=200 * 1e-3, tol=1e-8).fit(BITS[:, OTHERS], BITS[:, 4])
     np.testing.assert_allclose(found.weights[OTHERS], model.coef_[0], atol=1e-4)
     chances = model.predict_proba(BITS[:, OTHERS])[np.arange(200), BITS[:, 4].astype(int)]
     assert found.error == pytest.approx(-np.mean(np.log(chances)), rel=1e-5)
