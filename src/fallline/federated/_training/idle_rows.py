@@ -50,7 +50,8 @@ def compute_relocated_losses(
     copied_losses = np.array([compute_after_replacing(row, (row + 1) % len(rows)) for row in rows[:MAX_TESTED_ROWS]])
     idle_rows = np.flatnonzero(copied_losses == final_loss)
     if idle_rows.size:
-        row, source = int(idle_rows[-1]), int(np.nanargmax(copied_losses))
+        row = int(idle_rows[-1])
+        source = int(np.nanargmax(copied_losses))
         losses[idle_rows] = np.fmin.reduce([compute_after_replacing(row, source, offset) for offset in _OFFSETS])
     return losses.tolist()
 

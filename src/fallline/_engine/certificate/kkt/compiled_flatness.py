@@ -1,7 +1,5 @@
 """A looser form of `flat_directions.py` for `jit` and `vmap`, where a few Newton steps replace further descents."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import jax
@@ -68,7 +66,8 @@ class _EndOfRun:
     def __init__(self, problem: Problem, objective: Problem, state: TrustRegionState, start: Array, box: Box):
         self.oracle = TracedOracle(problem, state.x)
         self.objective = objective
-        self.state, self.start = state, start
+        self.state = state
+        self.start = start
         self.box = box
         self.x = trees.flatten(state.x)
         self.start_sizes = jnp.maximum(jnp.abs(start), 1)
@@ -228,7 +227,8 @@ class _EndOfRun:
 
     def has_runaway_variables(self) -> Array:
         """Return whether variables have grown along a flat valley that is no symmetry."""
-        x, state, is_huge = self.x, self.state, self.growths > MIN_GROWTH
+        x, state = self.x, self.state
+        is_huge = self.growths > MIN_GROWTH
         has_grown = (~self.has_lost_effect & (self.growths > MIN_FLOAT32_GROWTH))[self.suspects]
 
         def is_no_symmetry(_: Array) -> Array:
