@@ -78,3 +78,13 @@ def test_the_code_of_old_constants_is_released(monkeypatch):
     assert [power(np.float32(2), n).item() for n in (2, 3, 4, 5, 2)] == [4, 8, 16, 32, 4]
     gc.collect()
     assert len(backend.live_executables()) - before <= 2
+
+
+@pytest.mark.parametrize("has_barrier", [False, True])
+def test_a_loop_with_a_barrier_is_not_compiled_as_one_kernel(has_barrier):
+    def step(x, _):
+        return jnp.sin(jax.lax.optimization_barrier(x) if has_barrier else x), None
+
+    program = compiling.AdaptiveEffortJit(lambda x: jax.lax.scan(step, x, length=8)[0])
+    is_one_kernel = "xla_cpu_small_call" in program.lower(np.float32(1)).compile().as_text()
+    assert is_one_kernel != has_barrier

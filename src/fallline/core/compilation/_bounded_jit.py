@@ -24,7 +24,7 @@ __all__ = ["BoundedCacheJit", "JitVariant"]
 
 _MAX_VARIANTS = 32  # more than a program alternates between, and some 100 MB of code
 
-CompilerOptions = Mapping[str, bool | int]
+CompilerOptions = Mapping[str, bool | int | str]
 
 
 class JitVariant:

@@ -19,11 +19,13 @@ from typing import Any
 
 import equinox as eqx
 import jax
+import jax.extend.core as jex
 from jaxtyping import PyTree
 
 from ..arrays import trees
 from ..objectives.problem import Problem
 from ..tracing._merged_passes import calls_pytorch
+from ..tracing._traversal import inner_programs
 from ..tracing._work import WorkEstimate, estimate_work
 from ..tracing.program import StaticPart
 from ._bounded_jit import BoundedCacheJit, CompilerOptions
@@ -39,6 +41,9 @@ _FAST_COMPILE_OPTIONS = {
 }
 _LEVEL_OPTION = "xla_backend_optimization_level"
 _OPTIMIZATION_LEVELS = {"quick": 0, "lean": 1, "medium": 2}
+
+# XLA compiles a small loop as one kernel, across its barriers. The rounding then depends on the number of iterations.
+_SEPARATE_KERNELS_OPTIONS = {"xla_disable_hlo_passes": "small-while-loop-hoisting"}
 
 # Up to so many array entries per operation, a lower effort is enough. Full effort costs some 4 ms more per operation.
 _MAX_LEAN_ENTRIES = 512  # starting an operation takes about as long as computing so many entries
@@ -75,6 +80,12 @@ class AdaptiveEffortJit(BoundedCacheJit):
         if jax.default_backend() != "cpu":
             return None
         program = trace().jaxpr
+        options = self._effort_options(program)
+        if _has_scan_with_barrier(program):
+            return {**(options or {}), **_SEPARATE_KERNELS_OPTIONS}
+        return options
+
+    def _effort_options(self, program: jex.Jaxpr) -> CompilerOptions | None:
         effort = _choose_compile_effort(estimate_work(program.jaxpr), self._runs_once, calls_pytorch(program))
         user_wants_less = effort == "lean" and jax.config.read("jax_disable_most_optimizations")
         if effort == "full" or user_wants_less:
@@ -85,10 +96,21 @@ class AdaptiveEffortJit(BoundedCacheJit):
 class MatmulHeavyJit(AdaptiveEffortJit):
     """A `AdaptiveEffortJit` that spends its time in matrix products, so that medium effort replaces full effort."""
 
-    def compiler_options(self, trace: Callable[[], jax.stages.Traced]) -> CompilerOptions | None:
+    def _effort_options(self, program: jex.Jaxpr) -> CompilerOptions | None:
         if jax.config.read("jax_disable_most_optimizations"):
             return None
-        return super().compiler_options(trace) or _options_for("medium")
+        return super()._effort_options(program) or _options_for("medium")
+
+
+def _has_scan_with_barrier(program: jex.Jaxpr, is_scan_body: bool = False) -> bool:
+    """Tell whether the body of some `scan` in a program has an optimization barrier among its own operations."""
+    for equation in program.jaxpr.eqns:
+        name = equation.primitive.name
+        if is_scan_body and name == "optimization_barrier":
+            return True
+        if any(_has_scan_with_barrier(inner, name == "scan") for inner in inner_programs(equation)):
+            return True
+    return False
 
 
 def _choose_compile_effort(work: WorkEstimate, runs_once: bool, has_passes: bool = False) -> str:
