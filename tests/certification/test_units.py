@@ -1,5 +1,6 @@
 """Verdicts do not depend on the units or the origin of a variable."""
 
+import itertools
 from collections import Counter
 
 import jax
@@ -139,3 +140,23 @@ def test_matrix_products_of_a_certificate_keep_all_bits(x32):
     fl.certify(loss, np.zeros(2, np.float32))
     fl.minimize(loss, np.ones(2, np.float32))
     assert seen == ["highest"] * 4  # Each call traces the function, one trace is checked, and one is widened.
+
+
+def absolute_errors(w, rows, y):
+    return jnp.abs(rows @ w - y).sum()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("origin", "spread"), [(3e9, 1e6), (1.7e9, 1.0), (1.7e12, 1e9), (0.0, 1e12)])
+def test_only_the_best_vertex_of_a_fit_on_timestamps_is_stationary(x64, origin, spread):
+    """A fit of least absolute errors is convex, and its minimum fits as many rows as it has weights."""
+    rng = np.random.default_rng(0)
+    rows = np.column_stack([origin + spread * rng.normal(size=8), 100 * rng.normal(size=8), np.ones(8)])
+    y = rng.normal(size=8)
+    vertices = (np.linalg.solve(rows[list(three)], y[list(three)]) for three in itertools.combinations(range(8), 3))
+    best, *others = sorted(vertices, key=lambda w: np.abs(rows @ w - y).sum())
+
+    verdict = fl.certify(absolute_errors, best, args=(rows, y)).verdict
+    assert verdict in (Verdict.LOCAL_MINIMUM, Verdict.SECOND_ORDER_STATIONARY)
+    for vertex in (others[0], others[11]):
+        assert fl.certify(absolute_errors, vertex, args=(rows, y)).verdict is Verdict.NOT_STATIONARY

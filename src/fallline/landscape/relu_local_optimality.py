@@ -59,14 +59,12 @@ from ..parts.linalg import row_basis
 
 __all__ = ["KinkConditions", "check_kink_conditions", "relu_local_optimality"]
 
-_RANK_TOLERANCE = 1e-8  # the kinks' unit normals count as dependent if their smallest singular value is below this
+_RANK_TOLERANCE = 1e-12  # a smaller singular value of the kinks' unit normals may be rounding error
 _FLAT_TOLERANCE = 1e-4  # a ratio λ_b/μ_b this close to 0 or 1 counts as equal to it
 _NEGLIGIBLE_JUMP = 1e-3  # times the tolerance for slopes; a smaller jump of the gradient does not bend the loss
 _PARALLEL_TOLERANCE = 1e-6  # relative distance of a gradient's jump from a multiple of the kink's normal
 _RELATIVE_SLOPE_TOLERANCE = 1e-6  # a few orders above the gradients that a converged solver leaves in float64
-_SLOPE_ROUNDINGS = 16  # of the normals' lengths; solving for the multipliers leaves a few in the gradient
-_GAP_ROUNDINGS = 1e4  # of a pre-activation's terms; an ill-conditioned solve for a kink may leave so many
-_NEGLIGIBLE_GAP = 1e-6  # where the terms vanish too; a solver that has converged in float64 leaves less
+_SLOPE_ROUNDINGS = 16  # of a variable's terms in the gradient; solving for the multipliers leaves a few
 _MAX_BALANCING_ROUNDS = 4  # multipliers and limits depend on each other across layers, and settle quickly
 _MAX_FLAT_SIDES = 12  # all their combinations are tested, which takes exponential time
 _MIN_PADDED_LENGTH = 8
@@ -190,10 +188,7 @@ def relu_local_optimality(loss: Problem | Callable[..., Scalar], x: PyTree, *, a
     # Use the smaller of the two scales. Otherwise one large parameter, such as a bias, would loosen the tolerance.
     slope_tolerance = _RELATIVE_SLOPE_TOLERANCE * min(point_scale, loss_scale)
     try:
-        kinks = _ActiveKinks(problem, point, kink_search.gap_indices)
-        kinks.drop_open_gaps()
-        slope_error = _SLOPE_ROUNDINGS * np.finfo(np.float64).eps * kinks.normal_lengths.sum()
-        return check_kink_conditions(problem, point, kinks.indices, slope_tolerance + slope_error)
+        return check_kink_conditions(problem, point, kink_search.gap_indices, slope_tolerance)
     except FloatingPointError:
         raise InputError(
             "loss", got="one with a piece that has no finite gradient at x", expected="smooth pieces"
@@ -224,6 +219,12 @@ class _ActiveKinks:
         gradient, normals = _gradient_and_normals(problem, x, self.is_on_positive_side, self._padded_indices())
         self.gradient = _require_finite(gradient)
         self.normals = _require_finite(normals)[: len(indices)]
+        self.scales = np.max(np.abs(self.normals), axis=0, initial=1.0)
+
+    @property
+    def scaled_normals(self) -> Float[np.ndarray, "m n"]:
+        """The normals in units in which no slope exceeds 1. One huge slope would make them all look parallel."""
+        return self.normals / self.scales
 
     @property
     def normal_lengths(self) -> Float[np.ndarray, " m"]:
@@ -244,11 +245,20 @@ class _ActiveKinks:
         self.indices = self.indices[mask]
         self.normals = self.normals[mask]
 
-    def drop_open_gaps(self) -> None:
-        """Forget the kinks that seem near only since one variable has a huge slope, as the weight of timestamps has."""
-        gaps = np.asarray(_compute_gaps(self.problem, self.x))[self.indices]
-        terms = np.abs(self.normals) @ np.abs(trees.flatten(self.x))
-        self.restrict_to(np.abs(gaps) <= _GAP_ROUNDINGS * np.finfo(gaps.dtype).eps * terms + _NEGLIGIBLE_GAP)
+    def solve_for_multipliers(self) -> tuple[Float[np.ndarray, " m"], Float[np.ndarray, " n"]]:
+        """Return the λ that minimize ‖g + Σ λ_b ∇z_b‖, and that remaining gradient. It is 0 if rounding explains it."""
+        if len(self.indices) == 0:
+            return np.zeros(0), self.gradient
+
+        # An exact solution does not depend on the units, unlike one of least squares.
+        multipliers, *_ = np.linalg.lstsq(self.scaled_normals.T, -self.gradient / self.scales, rcond=None)
+        rest = self.gradient + multipliers @ self.normals
+        terms = np.abs(self.gradient) + np.max(np.abs(multipliers)) * np.abs(self.normals).sum(axis=0)
+        if np.all(np.abs(rest) <= _SLOPE_ROUNDINGS * np.finfo(np.float64).eps * terms):
+            return multipliers, np.zeros_like(rest)
+
+        multipliers, *_ = np.linalg.lstsq(self.normals.T, -self.gradient, rcond=None)
+        return multipliers, self.gradient + multipliers @ self.normals
 
     def compute_gradient_jumps(self, multipliers: np.ndarray) -> Float[np.ndarray, "m n"]:
         """Compute how the gradient jumps across each kink. Kinks in later layers contribute by their multipliers."""
@@ -288,14 +298,11 @@ def check_kink_conditions(problem: Problem, x: PyTree, kink_indices: np.ndarray,
     # 1. Solve for λ by least squares, and measure the jump vectors. `kinks.gradient` is g, and `kinks.normals` has the
     # ∇z_b as rows.
     kinks = _ActiveKinks(problem, x, kink_indices)
-    multipliers = np.zeros(0)
-    if len(kink_indices) > 0:
-        multipliers, *_ = np.linalg.lstsq(kinks.normals.T, -kinks.gradient, rcond=None)
-    gradient_along_kinks = kinks.gradient + multipliers @ kinks.normals
+    multipliers, gradient_along_kinks = kinks.solve_for_multipliers()
     jump_vectors = kinks.compute_gradient_jumps(multipliers)
 
     # 2. Find the kinks of dead units, whose weights are all 0. The loss does not bend at these kinks.
-    independent_kink_count = len(row_basis(kinks.normals, _RANK_TOLERANCE))
+    independent_kink_count = len(row_basis(kinks.scaled_normals, _RANK_TOLERANCE))
     is_dead_kink = _find_dead_kinks(kinks, multipliers, jump_vectors, independent_kink_count, slope_tolerance)
     dead_normal_basis = row_basis(kinks.normals[is_dead_kink], _RANK_TOLERANCE)
     if is_dead_kink.any():
@@ -303,7 +310,7 @@ def check_kink_conditions(problem: Problem, x: PyTree, kink_indices: np.ndarray,
         kinks.restrict_to(~is_dead_kink)
         jump_vectors = jump_vectors[~is_dead_kink]
         multipliers = multipliers[~is_dead_kink]
-        independent_kink_count = _count_added_dimensions(kinks.normals, dead_normal_basis)
+        independent_kink_count = _count_added_dimensions(kinks.scaled_normals, dead_normal_basis / kinks.scales)
 
     # 3. With dependent normals, λ is not unique. Any solution with 0 < λ < μ proves that the loss rises across all
     # kinks, so search for one.
@@ -446,7 +453,7 @@ def _find_descent_across_kink(
         return None
     steepest = int(np.argmax(fall_rates))
     side = 1 if fall_on_positive_side[steepest] > fall_on_negative_side[steepest] else -1
-    direction = side * np.linalg.pinv(kinks.normals)[:, steepest]
+    direction = side * np.linalg.pinv(kinks.scaled_normals)[:, steepest] / kinks.scales
     return direction / np.linalg.norm(direction)
 
 
@@ -472,7 +479,8 @@ def _balance_multipliers(
     Return the multipliers (the old ones after a failure), the last jumps, and whether the search succeeded.
     """
     for _ in range(_MAX_BALANCING_ROUNDS):
-        candidate = _most_interior_multipliers(kinks.normals, kinks.compute_multiplier_limits(jumps), multipliers)
+        limits = kinks.compute_multiplier_limits(jumps)
+        candidate = _most_interior_multipliers(kinks.scaled_normals, limits, multipliers)
         if candidate is None:
             break
         jumps = kinks.compute_gradient_jumps(candidate)

@@ -28,8 +28,11 @@ __all__ = ["Kinks", "nearest_kinks"]
 _KINK_TOLERANCE = 1e-11  # a kink at this distance, relative to the point's size, counts as being at the point
 _MAX_TYPICAL_SIZE = 100.0  # a norm beyond this may be only the distance to the origin, and counts for rounding alone
 _NUM_PROBES = 8  # random directions along which the gradients of the gaps are estimated
+_NUM_TERM_PROBES = 4  # the terms of a gap are needed only to an order of magnitude
 _NORM_SAFETY_FACTOR = 5.0  # so many probes underestimate a gradient's norm by this factor with probability 2e-5
 _ROUNDING_MARGIN = 16  # a kink within so many rounding errors of the point counts as being at the point
+_GAP_ROUNDINGS = 300  # of a gap's terms; a stable solve leaves a few, and the terms are only estimated
+_GAP_FLOOR_IN_ROOT_EPSILONS = 64  # where the terms vanish too; a solver that has converged leaves a smaller gap
 _PROBE_CLEARANCE = 4  # a probe should be this many times shorter than the distance to the nearest other kink
 
 
@@ -51,6 +54,21 @@ class Kinks(NamedTuple):
     def clearance(self) -> float:
         """A distance within which there is no other kink, despite the error of the random estimate `radius`."""
         return self.radius / _NORM_SAFETY_FACTOR
+
+
+class _GapEstimates[Vector](NamedTuple):
+    """What probes around x tell about each gap g.
+
+    **Fields:**
+    - `distances`: to the kinks that x is not on. The entries of gaps that are zero or constant are infinite.
+    - `is_exact_kink`: marks the gaps that are zero at x, but not nearby.
+    - `terms`: the norm of the terms xᵢ ∂g/∂xᵢ, which cancel at a kink.
+    """
+
+    distances: Vector
+    is_exact_kink: Vector
+    gaps: Vector
+    terms: Vector
 
 
 def nearest_kinks(
@@ -114,27 +132,31 @@ def _locate_kinks(
     dtype = np.dtype(trees.real_dtype(x))
     eps = float(np.finfo(dtype).eps)
     length_scale = float(np.clip(size, 1, _MAX_TYPICAL_SIZE))
-    on_kink_distance = max(_KINK_TOLERANCE * length_scale, _ROUNDING_MARGIN * (rounding or eps) * size)
+    relative_error = rounding or eps
+    on_kink_distance = max(_KINK_TOLERANCE * length_scale, _ROUNDING_MARGIN * relative_error * size)
 
     # Finite differences use the usual step ε^(1/3), but at least 1000 times the rounding error of x.
     probe_length = max(eps ** (1 / 3) * length_scale, 1e3 * eps * size)
     seed = np.uint32(random.integers(2**32))
 
-    def probe(length: float) -> tuple[np.ndarray, np.ndarray]:
-        """Return the distance to each kink, and the mask of the gaps that are exactly 0 at x and change nearby."""
-        distances, is_exact_kink = map(gather_full_array, _estimate_distances(problem, x, seed, dtype.type(length)))
-        return np.asarray(distances), np.asarray(is_exact_kink)
+    def probe(length: float) -> _GapEstimates[np.ndarray]:
+        estimates = _estimate_distances(problem, x, seed, dtype.type(length))
+        return _GapEstimates(*(np.asarray(gather_full_array(array)) for array in estimates))
 
-    distances, is_exact_kink = probe(probe_length)
-    nearest_other = float(np.min(distances[distances > on_kink_distance], initial=np.inf))
+    distances, is_exact_kink, gaps, terms = probe(probe_length)
+
+    # One huge slope, as the weight of timestamps has, makes every kink seem near. So the gap must be small too.
+    max_gaps = _GAP_ROUNDINGS * relative_error * terms + _GAP_FLOOR_IN_ROOT_EPSILONS * relative_error**0.5
+    is_near = (distances <= on_kink_distance) & ~(np.abs(gaps) > max_gaps)  # A probe may give NaN.
+    nearest_other = float(np.min(distances[~is_near], initial=np.inf))
 
     # A gap that is 0 all around x is no kink. An example is a gap that depends only on a ReLU that is switched off. But
     # a probe that is long enough to switch that ReLU on sees the gap change, and reports a kink. So if another kink is
     # within reach of the probe, repeat the test with a shorter probe.
     if is_exact_kink.any() and nearest_other < _PROBE_CLEARANCE * probe_length:
-        _, is_exact_kink = probe(nearest_other / _PROBE_CLEARANCE)
+        is_exact_kink = probe(nearest_other / _PROBE_CLEARANCE).is_exact_kink
 
-    is_on_kink = is_exact_kink | (distances <= on_kink_distance)
+    is_on_kink = is_exact_kink | is_near
     counts, can_fix_sides = _count_by_operation(layout, is_on_kink)
 
     # If the smooth pieces cannot be separated and x is exactly on a kink, report the distance 0.
@@ -159,17 +181,15 @@ def _count_by_operation(layout: GapLayout, is_on_kink: np.ndarray) -> tuple[dict
 
 
 @jit_with_problem
-def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array) -> tuple[Array, Array]:
+def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array) -> _GapEstimates[Array]:
     """Estimate the distance from x to each kink as |g| / ‖∇g‖, where the gap g is a number that is zero exactly there.
 
-    The norms ‖∇g‖ come from differences over `length` in random directions, which `seed` determines.
-
-    **Returns:**
-    - The distances to the kinks that x is not on. All other entries, for gaps that are zero or constant, are infinite.
-    - A mask of the kinks that x is exactly on. Their gaps are zero at x, but not nearby.
+    The norms ‖∇g‖ come from differences over `length` in random directions, which `seed` determines. The terms of the
+    gaps come from a second round of differences, in which each variable moves in proportion to its size.
     """
     flat_x = trees.flatten(x)
     key = jax.random.key(seed)
+    relative_length = jnp.finfo(flat_x.dtype).eps ** (1 / 3)
 
     def compute_gaps(point: Array) -> Array:
         """Return the gaps of all nonsmooth operations at a flat point, as one vector."""
@@ -178,25 +198,26 @@ def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array)
         return jnp.concatenate([empty, *gaps_by_operation])
 
     def add_probe(carry: tuple[Array, Array], index: Array) -> tuple[tuple[Array, Array], None]:
-        """Add the squared changes of the gaps along one random direction."""
+        """Add the squared changes of the gaps along one random direction to the row of its round."""
         gaps_at_x, squared_changes = carry
 
         # Iteration 0 evaluates x itself, and stores the gaps there. Later iterations evaluate x plus a step along a
-        # random unit vector. Using one loop for both means that the objective is compiled only once.
+        # random unit vector. Using one loop for all means that the objective is compiled only once.
         is_probe = index > 0
+        is_second_round = index > _NUM_PROBES
         direction = unit_vector(jax.random.fold_in(key, index), flat_x.size, flat_x.dtype)
-        step_length = jnp.where(is_probe, length, 0)
-        gaps = compute_gaps(flat_x + step_length * direction)
+        step_lengths = jnp.where(is_second_round, relative_length * flat_x, length)
+        gaps = compute_gaps(flat_x + jnp.where(is_probe, step_lengths, 0) * direction)
         gaps_at_x = jnp.where(is_probe, gaps_at_x, gaps)
-        return (gaps_at_x, squared_changes + (gaps - gaps_at_x) ** 2), None
+        return (gaps_at_x, squared_changes.at[is_second_round.astype(int)].add((gaps - gaps_at_x) ** 2)), None
 
     zeros = jnp.zeros(jax.eval_shape(compute_gaps, flat_x).shape, flat_x.dtype)
-
-    (gaps, squared_changes), _ = jax.lax.scan(add_probe, (zeros, zeros), jnp.arange(_NUM_PROBES + 1))
+    indices = jnp.arange(_NUM_PROBES + _NUM_TERM_PROBES + 1)
+    (gaps, squared_changes), _ = jax.lax.scan(add_probe, (zeros, jnp.stack([zeros, zeros])), indices)
 
     # For a random unit vector u in n dimensions, the mean of (∇g · u)² is ‖∇g‖² / n.
-    gradient_norms = jnp.sqrt(squared_changes * flat_x.size / _NUM_PROBES) / length
+    gradient_norms = jnp.sqrt(squared_changes[0] * flat_x.size / _NUM_PROBES) / length
+    terms = jnp.sqrt(squared_changes[1] * flat_x.size / _NUM_TERM_PROBES) / relative_length
     varies = gradient_norms > 0
     distances = jnp.where(varies & (gaps != 0), jnp.abs(gaps) / gradient_norms, jnp.inf)
-    is_exact_kink = (gaps == 0) & varies
-    return distances, is_exact_kink
+    return _GapEstimates(distances, is_exact_kink=(gaps == 0) & varies, gaps=gaps, terms=terms)

@@ -3,8 +3,6 @@
 The exact conditions are published methods of `landscape`, which is imported at its first use.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -107,13 +105,16 @@ def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
 
 
 def _judge_descent(examination: Examination, kinks: Kinks, descent: np.ndarray) -> Finding:
-    """Report a direction of `descent`. If a comparison may make the objective jump, values must confirm it."""
+    """Report a direction of `descent`, if values confirm it. Where the objective may jump, the nearest ones must."""
     situation = f"the point is on kinks ({describe_kinks(kinks)})"
     if "comparison" in kinks.operations_at_kink and not is_first_change_a_decrease(examination, descent):
         reason = f"{situation}, and one piece falls to first order, but the objective may jump"
         return judge_by_values(examination, reason)
+    step = _search_all_steps(examination, descent)
+    if step is None:
+        return judge_by_values(examination, f"{situation}, and no step confirms that one piece falls to first order")
     reason = f"{situation}, and the value falls to first order: continue with fallline.landscape.polish"
-    return Finding(Shape.SLOPED, reason + examination.record_descent(_search_all_steps(examination, descent)))
+    return Finding(Shape.SLOPED, reason + examination.record_descent(step))
 
 
 def _restrict_to_kinks(examination: Examination, kinks: Kinks, conditions: KinkConditions) -> Finding | None:

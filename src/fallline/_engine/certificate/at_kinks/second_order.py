@@ -1,7 +1,5 @@
 """The tests of curvature at kinks, where smooth *pieces* of the objective meet, as the two sides of |z| do."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import numpy as np
