@@ -221,13 +221,14 @@ def as_structure(structure: object) -> Structure:
 def product_distance(x: Factors, truth: Factors) -> Float[Array, ""]:
     """Return ‖L Rᵀ − L* R*ᵀ‖ / ‖L* R*ᵀ‖ in the Frobenius norm, for `x` = (L, R) and `truth` = (L*, R*).
 
-    The products are never formed, and the result is exact to rounding. The difference is [L, −L*] [R, R*]ᵀ, and the
-    norm of a product stays the same if each factor is replaced by the triangle of its QR decomposition.
+    The products are never formed, and the result is exact to rounding. The difference is [L, −L*] [R, R*]ᵀ, or
+    [L − L*, L*] [R, R − R*]ᵀ for close factors. The norm of a product stays the same if each factor is replaced by the
+    triangle of its QR decomposition.
     """
     left = jnp.concatenate([x.left, -truth.left], axis=1)
     right = jnp.concatenate([x.right, truth.right], axis=1)
     if x.left.shape == truth.left.shape:
-        # Close factors are subtracted without an error, so [L − L*, L*] [R, R − R*]ᵀ has no cancellation.
+        # Close factors are subtracted without an error, so their product has no cancellation.
         are_close = 2 * jnp.linalg.norm(x.left - truth.left) < jnp.linalg.norm(truth.left)
         left = jnp.where(are_close, jnp.concatenate([x.left - truth.left, truth.left], axis=1), left)
         right = jnp.where(are_close, jnp.concatenate([x.right, x.right - truth.right], axis=1), right)

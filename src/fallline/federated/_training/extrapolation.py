@@ -34,7 +34,10 @@ _EXACT_FIT = 1e-9  # of the run's gain; a loss that is this near 0 can be lowere
 def compute_trial_losses(
     compute_loss: Callable[[TrialModel], float], test: ShuffleTest | Unshuffled, shapes: Sequence[Sequence[int]]
 ) -> list[float]:
-    """Return the training losses of the initial model, the trained one, 0 and the other trials; NaN where unknown."""
+    """Return the training losses of all trial models in one list, which Flower can average. Unknown ones are NaN.
+
+    The initial model, the trained one and 0 come first, then the extensions, and last `MAX_TESTED_ROWS` relocations.
+    """
 
     def extend(extension: float, start: PyTree, trained: PyTree) -> PyTree:
         return jax.tree.map(lambda x0, x: x + extension * (x - x0), start, trained)
