@@ -252,6 +252,26 @@ def test_k_means_with_an_empty_cluster_is_no_success(library, is_transposed, sta
         assert "empty cluster" in fit.shortfalls[0]
 
 
+@pytest.mark.parametrize("layout", ["list", "flat", "flat columns"])
+def test_an_empty_cluster_is_found_in_any_layout_of_the_centers(layout):
+    rows = np.tile(np.eye(4, 6, dtype=np.float32), (75, 1))
+    rows += 0.1 * np.random.default_rng(0).standard_normal(rows.shape, np.float32)
+    pack, unpack = {
+        "list": (list, jax.numpy.stack),
+        "flat": (np.ravel, lambda model: model.reshape(4, 6)),
+        "flat columns": (lambda centers: centers.T.ravel(), lambda model: model.reshape(6, 4).T),
+    }[layout]
+
+    def loss(model, rows):
+        return unsupervised_loss("k-means", jax.numpy, unpack(model), rows)
+
+    def train_from(centers):
+        return train(loss, pack(centers), np.split(rows, [100]), fed_avg(0.2), rounds=15)
+
+    assert train_from(rows[:4]).success
+    assert "empty cluster" in train_from(rows[:4] + np.float32([[0], [0], [0], [9]])).shortfalls[0]
+
+
 def test_a_random_autoencoder_that_beats_shuffled_rows_is_no_success(torch):
     model = torch.nn.Sequential(torch.nn.Linear(6, 1), torch.nn.Linear(1, 6))
     for layer in model:
