@@ -147,12 +147,13 @@ def absolute_errors(w, rows, y):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("origin", "spread"), [(3e9, 1e6), (1.7e9, 1.0), (1.7e12, 1e9), (0.0, 1e12)])
-def test_only_the_best_vertex_of_a_fit_on_timestamps_is_stationary(x64, origin, spread):
+@pytest.mark.parametrize("target_size", [1.0, 1e-8])
+@pytest.mark.parametrize(("origin", "spread"), [(3e9, 1e6), (1.7e9, 1.0), (1.7e12, 1e9), (0.0, 1e12), (2000.0, 10.0)])
+def test_only_the_best_vertex_of_a_fit_on_timestamps_is_stationary(x64, origin, spread, target_size):
     """A fit of least absolute errors is convex, and its minimum fits as many rows as it has weights."""
     rng = np.random.default_rng(0)
     rows = np.column_stack([origin + spread * rng.normal(size=8), 100 * rng.normal(size=8), np.ones(8)])
-    y = rng.normal(size=8)
+    y = target_size * rng.normal(size=8)
     vertices = (np.linalg.solve(rows[list(three)], y[list(three)]) for three in itertools.combinations(range(8), 3))
     best, *others = sorted(vertices, key=lambda w: np.abs(rows @ w - y).sum())
 
@@ -160,3 +161,22 @@ def test_only_the_best_vertex_of_a_fit_on_timestamps_is_stationary(x64, origin, 
     assert verdict in (Verdict.LOCAL_MINIMUM, Verdict.SECOND_ORDER_STATIONARY)
     for vertex in (others[0], others[11]):
         assert fl.certify(absolute_errors, vertex, args=(rows, y)).verdict is Verdict.NOT_STATIONARY
+
+
+@pytest.mark.slow
+def test_the_minimum_of_a_lasso_on_timestamps_has_no_descent(x64):
+    rng = np.random.default_rng(4)
+    columns = np.column_stack([1.7e9 + 3e7 * rng.random(20), rng.normal(50, 9, 20), rng.normal(size=20)])
+    y = (columns[:, 0] - 1.7e9) / 1e7 + 0.2 * columns[:, 1] + rng.normal(size=20)
+    penalty = 12
+
+    def loss(w):
+        return jnp.sum((columns @ w[:3] + w[3] - y) ** 2) / 2 + penalty * jnp.abs(w[:3]).sum()
+
+    # The first two weights are positive, and the third is 0.
+    means, deviations = columns[:, :2].mean(0), columns[:, :2].std(0)
+    standardized = (columns[:, :2] - means) / deviations
+    weights = np.linalg.solve(standardized.T @ standardized, standardized.T @ y - penalty / deviations) / deviations
+    minimum = np.array([*weights, 0, y.mean() - means @ weights])
+    assert fl.landscape.relu_local_optimality(loss, minimum).descent is None
+    assert fl.landscape.relu_local_optimality(loss, minimum * (1 + 1e-6)).descent is not None

@@ -65,6 +65,8 @@ _NEGLIGIBLE_JUMP = 1e-3  # times the tolerance for slopes; a smaller jump of the
 _PARALLEL_TOLERANCE = 1e-6  # relative distance of a gradient's jump from a multiple of the kink's normal
 _RELATIVE_SLOPE_TOLERANCE = 1e-6  # a few orders above the gradients that a converged solver leaves in float64
 _SLOPE_ROUNDINGS = 16  # of a variable's terms in the gradient; solving for the multipliers leaves a few
+_POINT_ROUNDINGS = 100  # of each variable; a solver that has converged in float64 leaves a few dozen
+_NUM_ERROR_PROBES = 3  # In one alone, the errors of two variables may cancel.
 _MAX_BALANCING_ROUNDS = 4  # multipliers and limits depend on each other across layers, and settle quickly
 _MAX_FLAT_SIDES = 12  # all their combinations are tested, which takes exponential time
 _MIN_PADDED_LENGTH = 8
@@ -188,11 +190,23 @@ def relu_local_optimality(loss: Problem | Callable[..., Scalar], x: PyTree, *, a
     # Use the smaller of the two scales. Otherwise one large parameter, such as a bias, would loosen the tolerance.
     slope_tolerance = _RELATIVE_SLOPE_TOLERANCE * min(point_scale, loss_scale)
     try:
-        return check_kink_conditions(problem, point, kink_search.gap_indices, slope_tolerance)
+        gradient_errors = _estimate_gradient_errors(problem, point, kink_search.gap_indices)
+        return check_kink_conditions(problem, point, kink_search.gap_indices, slope_tolerance, gradient_errors)
     except FloatingPointError:
         raise InputError(
             "loss", got="one with a piece that has no finite gradient at x", expected="smooth pieces"
         ) from None
+
+
+def _estimate_gradient_errors(problem: Problem, x: PyTree, kink_indices: np.ndarray) -> Float[np.ndarray, " n"]:
+    """Measure how much each entry of the gradient changes if the variables move within their errors."""
+    kinks = _ActiveKinks(problem, x, kink_indices)
+    piece = kinks.build_lagrangian(np.zeros(len(kink_indices)))
+    flat_x = np.asarray(trees.flatten(x))
+    offsets = np.random.default_rng(0).uniform(-1, 1, (_NUM_ERROR_PROBES, flat_x.size))
+    points = flat_x * (1 + _POINT_ROUNDINGS * np.finfo(np.float64).eps * offsets).astype(flat_x.dtype)
+    gradients = [_require_finite(_compute_gradient(piece, trees.unflatten(point, x))) for point in points]
+    return np.max(np.abs(gradients - kinks.gradient), axis=0)
 
 
 def _require_finite(derivatives: Array) -> np.ndarray:
@@ -276,7 +290,9 @@ class _ActiveKinks:
         return Piece(self.problem, self.is_on_positive_side, self._padded_indices(), self._pad_multipliers(multipliers))
 
 
-def check_kink_conditions(problem: Problem, x: PyTree, kink_indices: np.ndarray, zero: float) -> KinkConditions:
+def check_kink_conditions(
+    problem: Problem, x: PyTree, kink_indices: np.ndarray, zero: float, gradient_errors: np.ndarray | float = 0.0
+) -> KinkConditions:
     """Compute and test the first-order conditions for a minimum at a point `x` that lies on kinks.
 
     A kink is a surface z_b = 0 of a pre-activation z_b. Let g be the gradient of the smooth piece of the loss on which
@@ -290,6 +306,7 @@ def check_kink_conditions(problem: Problem, x: PyTree, kink_indices: np.ndarray,
     **Arguments:**
     - `kink_indices`: the kinks through `x`.
     - `zero`: the tolerance up to which a slope counts as zero.
+    - `gradient_errors`: for each variable, a slope that the error of the point explains.
 
     **Raises:** `FloatingPointError` if a smooth piece has no finite gradient at `x`, as √z at z = 0.
     """
@@ -299,6 +316,9 @@ def check_kink_conditions(problem: Problem, x: PyTree, kink_indices: np.ndarray,
     # ∇z_b as rows.
     kinks = _ActiveKinks(problem, x, kink_indices)
     multipliers, gradient_along_kinks = kinks.solve_for_multipliers()
+    is_explained = np.abs(gradient_along_kinks) <= gradient_errors
+    if np.linalg.norm(gradient_along_kinks[~is_explained]) <= slope_tolerance:
+        gradient_along_kinks = np.where(is_explained, 0, gradient_along_kinks)
     jump_vectors = kinks.compute_gradient_jumps(multipliers)
 
     # 2. Find the kinks of dead units, whose weights are all 0. The loss does not bend at these kinks.
@@ -525,6 +545,11 @@ def _most_interior_multipliers(
 @jit_with_problem
 def _compute_gaps(problem: Problem, x: PyTree) -> Array:
     return Kinked.of(problem).gaps(x)
+
+
+@jit_with_problem
+def _compute_gradient(problem: Problem, x: PyTree) -> Array:
+    return trees.flatten(problem.gradient(x))
 
 
 @jit_with_problem

@@ -32,7 +32,7 @@ _NUM_TERM_PROBES = 4  # the terms of a gap are needed only to an order of magnit
 _NORM_SAFETY_FACTOR = 5.0  # so many probes underestimate a gradient's norm by this factor with probability 2e-5
 _ROUNDING_MARGIN = 16  # a kink within so many rounding errors of the point counts as being at the point
 _GAP_ROUNDINGS = 300  # of a gap's terms; a stable solve leaves a few, and the terms are only estimated
-_GAP_FLOOR_IN_ROOT_EPSILONS = 64  # where the terms vanish too; a solver that has converged leaves a smaller gap
+_SOLVER_GAP_IN_ROOT_EPSILONS = 64  # of the largest gap; a solver that has converged leaves a smaller one
 _PROBE_CLEARANCE = 4  # a probe should be this many times shorter than the distance to the nearest other kink
 
 
@@ -146,7 +146,9 @@ def _locate_kinks(
     distances, is_exact_kink, gaps, terms = probe(probe_length)
 
     # One huge slope, as the weight of timestamps has, makes every kink seem near. So the gap must be small too.
-    max_gaps = _GAP_ROUNDINGS * relative_error * terms + _GAP_FLOOR_IN_ROOT_EPSILONS * relative_error**0.5
+    gap_scale = min(np.fmax.reduce(np.abs(gaps), initial=0), 1)
+    solver_error = _SOLVER_GAP_IN_ROOT_EPSILONS * relative_error**0.5 * gap_scale
+    max_gaps = _GAP_ROUNDINGS * relative_error * terms + solver_error + _KINK_TOLERANCE * length_scale
     is_near = (distances <= on_kink_distance) & ~(np.abs(gaps) > max_gaps)  # A probe may give NaN.
     nearest_other = float(np.min(distances[~is_near], initial=np.inf))
 

@@ -1,7 +1,5 @@
 """Kinks at active bounds and constraints. A kink joins smooth *pieces* where its *gap*, such as the z of |z|, is 0."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax.numpy as jnp

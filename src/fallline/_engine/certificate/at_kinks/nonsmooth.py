@@ -212,9 +212,10 @@ def _piece_has_same_value(examination: Examination, piece: Face, kink_conditions
     tolerance = examination.settings.tolerance
 
     # Assume that the error of each variable is proportional to its magnitude. If the value on the kinks is practically
-    # 0, that is too strict for variables near 0, so use the norm of the whole point instead.
+    # 0, that is too strict for variables near 0, so add the norm of the whole point, unless their slopes are huge.
     is_zero_on_kinks = abs(value_on_kinks) <= tolerance * abs(examination.value)
-    sizes = np.full(examination.n, examination.point_norm) if is_zero_on_kinks else np.abs(examination.flat_point)
+    slopes = np.max(np.abs(kink_conditions.normals), axis=0, initial=1.0)
+    sizes = np.abs(examination.flat_point) + is_zero_on_kinks * examination.point_norm / slopes
 
     # An error δx changes the argument of a kink by normal · δx, and the value by that times the jump of the slope.
     sensitivity = float(np.abs(kink_conditions.limits) @ np.abs(kink_conditions.normals) @ sizes)
@@ -222,7 +223,7 @@ def _piece_has_same_value(examination: Examination, piece: Face, kink_conditions
     absolute_floor = examination.machine_epsilon**2
     value_error = relative_error * sensitivity + absolute_floor
 
-    possible_decrease = examination.value - value_on_kinks
+    possible_decrease = abs(examination.value - value_on_kinks)
     return bool(is_gain_negligible(possible_decrease, examination.value, tolerance, value_error))
 
 
