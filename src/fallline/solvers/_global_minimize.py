@@ -13,6 +13,7 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._engine.answer import Answer
 from .._engine.global_minimum.forms import is_compiled
 from .._engine.global_minimum.run import GlobalOptions, solve_globally
 from .._engine.global_minimum.tolerance import DEFAULT_GAP
@@ -39,7 +40,7 @@ from ..core.results.result import suppress_divergence_warnings
 from ..core.results.solution import Solution
 from ..core.running.progress import check_progress_option, compile_clock
 from ..parts.workers import Workers, check_workers
-from ._results import build_solution, finalize_solution
+from ._results import build_solution, finalize_solution, withdraw_if_out_of_range
 
 __all__ = ["global_minimize"]
 
@@ -108,6 +109,7 @@ def global_minimize(
     """
     start_time = time.perf_counter()
     compile_seconds_before = compile_clock.seconds
+    has_32_bit_result = not jax.config.read("jax_enable_x64")
     if is_inside_jax_transform():
         raise InputError(
             "problem", got="a call inside jit, vmap or a derivative", expected="one outside; minimize works inside"
@@ -148,7 +150,10 @@ def global_minimize(
 
         batch_objective = None if batches is None else functools.partial(_evaluate_until, batches)
         outcome = solve_globally(host, options, start_time, objective=batch_objective)
-        solution = build_solution(DefaultSolver(host), outcome.solved, outcome.minima)
+        answer = Answer(DefaultSolver(host), outcome.solved, outcome.minima)
+        if has_32_bit_result:
+            answer = withdraw_if_out_of_range(answer)
+        solution = build_solution(answer.solver, answer.best, answer.minima)
 
     warnings = solution.warnings + (() if batches is None else batches.warnings)
     solution = dataclasses.replace(solution, proof=outcome.proof, warnings=warnings)

@@ -11,6 +11,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from .._engine.account import logging_stage
+from .._engine.answer import Answer
 from .._engine.loop import HostState, Run
 from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.differences import Numerical
@@ -31,7 +32,14 @@ from ..core.tracing._widening import narrow_array
 from ._intervals import Profiler, add_intervals_at_bounds, build_refit, limit_refits
 from .covariance import Uncertainty, estimate_uncertainty
 
-__all__ = ["Outcome", "build_solution", "export_to_torch", "finalize_solution", "round_solution"]
+__all__ = [
+    "Outcome",
+    "build_solution",
+    "export_to_torch",
+    "finalize_solution",
+    "round_solution",
+    "withdraw_if_out_of_range",
+]
 
 _MAX_COSTLY_PROFILES = 100  # parameters; a larger model is rarely read one parameter at a time
 _MAX_COSTLY_FIT_PARAMETERS = 3000  # Beyond, their Jacobian would take minutes.
@@ -169,6 +177,26 @@ def round_solution(solution: Solution, problem: HostProblem, rounded: RoundedPoi
         certificate=solution.certificate and dataclasses.replace(solution.certificate, x=problem.rebuild(x)),
         multistart=solution.multistart and dataclasses.replace(solution.multistart, best_value=float(value)),
         x64=problem.rebuild(solution.state.x),
+    )
+
+
+@np.errstate(all="ignore")
+def withdraw_if_out_of_range(answer: Answer) -> Answer:
+    """Take back the success of a point that overflows in float32, or whose value changes as it underflows."""
+    run = answer.best.run
+    narrow_x = run.x.astype(np.float32)
+    is_out_of_range = np.isinf(narrow_x) | (np.abs(narrow_x) < np.finfo(np.float32).tiny)
+    narrowed = np.where(is_out_of_range, narrow_x, run.x)
+    if answer.best.termination is not Ending.CONVERGED or np.array_equal(narrowed, run.x):
+        return answer
+
+    if np.isfinite(narrowed).all():
+        rise = answer.solver.problem.objective.uncounted_value(narrowed) - run.value
+        if rise <= np.finfo(np.float32).eps * max(abs(run.value), abs(run.first_value - run.value)):
+            return answer
+    return answer.without_success(
+        "float32 cannot hold this point, which is in `x64`: center and scale the data, "
+        "or call jax.config.update('jax_enable_x64', True) first"
     )
 
 

@@ -54,7 +54,7 @@ from ..parts._ignored import warn_of_ignored_options
 from ..parts.tuning.tuned import Tuned
 from ..parts.workers import Workers, check_workers
 from ._blocked_run import raise_if_blocked
-from ._results import Outcome, build_solution, finalize_solution, round_solution
+from ._results import Outcome, build_solution, finalize_solution, round_solution, withdraw_if_out_of_range
 from ._routes import run_by_route
 from .review import review_bilevel_training, review_final_point
 
@@ -340,6 +340,7 @@ def _run_default_on_host(
     The solution's time counts from `start_time`.
     """
     compile_seconds_before = compile_clock.seconds
+    has_32_bit_result = not jax.config.read("jax_enable_x64")
 
     # A stored run of this algorithm continues in its precision and on its route.
     saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
@@ -355,6 +356,8 @@ def _run_default_on_host(
         _check_shared_checkpoint(checkpoint, saved)
         solver = DefaultSolver(problem, steps, options, certifies=certify)
         answer = solve_call(spec, solver, starts, workers, None if checkpoint is None else Checkpoint.of(checkpoint))
+        if has_32_bit_result and problem.dtype == np.float64:
+            answer = withdraw_if_out_of_range(answer)
         with jax.enable_x64(answer.rounded is not None or jax.config.read("jax_enable_x64")):
             solution = build_solution(answer.solver, answer.best, answer.minima)
             raise_if_blocked(answer.solver.problem, answer.best.run)
