@@ -955,3 +955,40 @@ def test_a_peak_that_an_offset_has_thrown_out_of_the_data_is_no_success_in_jit(x
     for height, position, offset in itertools.product((-400, -20, 1), (-0.55, 1, 1.23), (3000, 20_000)):
         solution = solve(peak([height, position, 1, abs(height) * offset], times, np))
         assert not solution.success or abs(solution.x[1]) < 10
+
+
+@pytest.mark.slow
+def test_a_hinge_that_begins_outside_of_the_data_is_moved_to_them():
+    t = np.arange(40.0)
+    y = 10 + 0.5 * np.maximum(t - 20, 0)
+    solution = fl.minimize(lambda p: jnp.sum((p[0] * jax.nn.relu(t - p[1]) + p[2] - y) ** 2), np.array([1, 50.0, 1]))
+    assert solution.value < 0.5 * np.sum((y - y.mean()) ** 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", [lambda u: 1 - u**2, lambda u: 1 - abs(u)], ids=["parabola", "triangle"])
+def test_a_peak_of_finite_width_does_not_stay_outside_of_the_data(shape):
+    x = np.arange(400.0, 440)
+    y = 10 + 5 * np.maximum(0, shape((x - 420) / 8))
+
+    def loss(p):
+        return jnp.sum((p[0] * jnp.maximum(0, shape((x - p[1]) / p[2])) + p[3] - y) ** 2)
+
+    assert fl.minimize(loss, np.ones(4)).value < 0.95 * np.sum((y - y.mean()) ** 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rate", [-0.07, 0.07])
+def test_a_minimum_that_float32_cannot_hold_is_no_success(x32, rate):
+    years = np.arange(1980.0, 2020)
+    y = 3 * np.exp(rate * (years - 1980))
+    minimum = np.array([3 * np.exp(-1980 * rate), rate])
+    solution = fl.minimize(lambda p: jnp.sum((p[0] * jnp.exp(p[1] * years) - y) ** 2), minimum * [1.1, 1])
+    assert not solution.success and "float32 cannot hold" in str(solution.status)
+    np.testing.assert_allclose(solution.x64, minimum, rtol=1e-3)
+
+
+@pytest.mark.slow
+def test_a_global_minimum_that_float32_cannot_hold_is_no_success(x32):
+    solution = fl.global_minimize(lambda x: float(x[0] / 1e50 - 2) ** 2, [1e49], [1e51])
+    assert not solution.success and solution.x64[0] == pytest.approx(2e50)

@@ -1,7 +1,5 @@
 """`Answer`: the result of a call, with the solver whose problem has given it."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import NamedTuple
 

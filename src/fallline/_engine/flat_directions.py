@@ -4,8 +4,6 @@ Only a run's whole way tells these from two failures. *Dormant* variables had no
 one farther away. *Runaway* variables have grown along a valley, straight or curved, whose floor falls toward a limit.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Iterator
@@ -95,7 +93,7 @@ def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -
     copies = _copy_live_variables(moves, is_dormant)
     directions = [move, -move, *(copy - origin for copy in copies)]
     if 1 < np.count_nonzero(is_dormant) <= _MAX_SINGLE_MOVES:  # Together, a peak may narrow as fast as it approaches.
-        directions += [sign * move * (np.arange(len(move)) == i) for i in np.flatnonzero(move) for sign in (1, -1)]
+        directions += _list_single_moves(move)
     for direction in [way_back, *directions] if has_run_away else directions:
         if onset := _find_onset(moves, direction):
             distance, is_tail = onset
@@ -110,9 +108,9 @@ def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -
 
 @np.errstate(all="ignore")
 def find_descent_behind_hinge(problem: HostProblem, run: Run, flatness: Flatness) -> UnexplainedFlatness | None:
-    """Test whether the variables that never had any effect can only lower the value, as a dead center of k-means can.
+    """Test whether the variables that never had any effect can lower the value, as a dead center of k-means can.
 
-    A hinge is a reason only if the value can rise behind it, as it does for a dead ReLU unit.
+    In a network, a hinge is a reason if the value can rise behind it, as it does for a dead ReLU unit.
     """
     objective = problem.objective
     if run.start is None or flatness.curvatures is None or flatness.curvatures.all():
@@ -125,12 +123,25 @@ def find_descent_behind_hinge(problem: HostProblem, run: Run, flatness: Flatness
     level = objective.value(run.x)
     negligible = default_tolerance(problem.machine_epsilon) * abs(level)
     copies = _copy_live_variables(moves, is_dormant)
-    if not any(objective.value(copy) < level - negligible for copy in copies):
-        return None
     move = _draw_move(is_dormant * variable_sizes_of(run.x))
-    ways = (distance * way for way in (move, -move, copies[0] - run.x) for distance in _PROBE_DISTANCES)
-    can_rise = any(moves.value_if_feasible(run.x + way) > level + negligible for way in ways)
-    return None if can_rise else _report_plateau(problem, is_dormant, copies)
+    if any(objective.value(copy) < level - negligible for copy in copies):
+        ways = (distance * way for way in (move, -move, copies[0] - run.x) for distance in _PROBE_DISTANCES)
+        if not any(moves.value_if_feasible(run.x + way) > level + negligible for way in ways):
+            return _report_plateau(problem, is_dormant, copies)
+    if objective.function.work.multiplies_matrices or np.count_nonzero(is_dormant) > _MAX_SINGLE_MOVES:
+        return None
+
+    # A peak of finite width has an effect once it is moved or widened far enough.
+    points = (run.x + distance * way for distance in _PROBE_DISTANCES for way in _list_single_moves(move))
+    onset = next((x for x in points if negligible < abs(moves.value_if_feasible(x) - level) < np.inf), None)
+    searches = [] if onset is None else _list_searches(moves, is_dormant, _REACH_FACTOR * np.max(np.abs(onset)))
+    restart = min(searches, key=objective.value, default=run.x)
+    return _report_plateau(problem, is_dormant, [restart]) if objective.value(restart) < level - negligible else None
+
+
+def _list_single_moves(move: np.ndarray) -> list[np.ndarray]:
+    """Split a move into those of its variables, each in both directions."""
+    return [sign * move * (np.arange(len(move)) == i) for i in np.flatnonzero(move) for sign in (1, -1)]
 
 
 def _draw_move(sizes: np.ndarray) -> np.ndarray:

@@ -11,8 +11,6 @@ Source: Jin and Mokhtari, "Exploiting local convergence of quasi-Newton methods 
 approach", NeurIPS 2021.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

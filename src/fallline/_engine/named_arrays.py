@@ -1,7 +1,5 @@
 """Arrays by name, in which a run's state goes to a checkpoint. A name such as `"objective/steps"` has sections."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -1,7 +1,5 @@
 """When a quasi-Newton descent ends, judged from the `values` of its steps. An added constant does not end it sooner."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The end of a run of the default solver, and the status and the reason that its certificate gives it."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import NamedTuple
 
