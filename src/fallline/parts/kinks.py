@@ -148,7 +148,7 @@ def _locate_kinks(
     # One huge slope, as the weight of timestamps has, makes every kink seem near. So the gap must be small too.
     gap_scale = min(np.fmax.reduce(np.abs(gaps), initial=0), 1)
     solver_error = _SOLVER_GAP_IN_ROOT_EPSILONS * relative_error**0.5 * gap_scale
-    max_gaps = _GAP_ROUNDINGS * relative_error * terms + solver_error + _KINK_TOLERANCE * length_scale
+    max_gaps = _GAP_ROUNDINGS * relative_error * terms + solver_error + on_kink_distance
     is_near = (distances <= on_kink_distance) & ~(np.abs(gaps) > max_gaps)  # A probe may give NaN.
     nearest_other = float(np.min(distances[~is_near], initial=np.inf))
 
