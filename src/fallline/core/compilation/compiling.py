@@ -19,13 +19,12 @@ from typing import Any
 
 import equinox as eqx
 import jax
-import jax.extend.core as jex
 from jaxtyping import PyTree
 
 from ..arrays import trees
 from ..objectives.problem import Problem
 from ..tracing._merged_passes import calls_pytorch
-from ..tracing._traversal import inner_programs
+from ..tracing._traversal import has_scan_with_barrier
 from ..tracing._work import WorkEstimate, estimate_work
 from ..tracing.program import StaticPart
 from ._bounded_jit import BoundedCacheJit, CompilerOptions
@@ -79,13 +78,14 @@ class AdaptiveEffortJit(BoundedCacheJit):
     def compiler_options(self, trace: Callable[[], jax.stages.Traced]) -> CompilerOptions | None:
         if jax.default_backend() != "cpu":
             return None
-        program = trace().jaxpr
-        options = self._effort_options(program)
-        if _has_scan_with_barrier(program):
+        traced = trace()
+        options = self._effort_options(traced)
+        if has_scan_with_barrier(traced.jaxpr):
             return {**(options or {}), **_SEPARATE_KERNELS_OPTIONS}
         return options
 
-    def _effort_options(self, program: jex.Jaxpr) -> CompilerOptions | None:
+    def _effort_options(self, traced: jax.stages.Traced) -> CompilerOptions | None:
+        program = traced.jaxpr
         effort = _choose_compile_effort(estimate_work(program.jaxpr), self._runs_once, calls_pytorch(program))
         user_wants_less = effort == "lean" and jax.config.read("jax_disable_most_optimizations")
         if effort == "full" or user_wants_less:
@@ -96,21 +96,10 @@ class AdaptiveEffortJit(BoundedCacheJit):
 class MatmulHeavyJit(AdaptiveEffortJit):
     """A `AdaptiveEffortJit` that spends its time in matrix products, so that medium effort replaces full effort."""
 
-    def _effort_options(self, program: jex.Jaxpr) -> CompilerOptions | None:
+    def _effort_options(self, traced: jax.stages.Traced) -> CompilerOptions | None:
         if jax.config.read("jax_disable_most_optimizations"):
             return None
-        return super()._effort_options(program) or _options_for("medium")
-
-
-def _has_scan_with_barrier(program: jex.Jaxpr, is_scan_body: bool = False) -> bool:
-    """Tell whether the body of some `scan` in a program has an optimization barrier among its own operations."""
-    for equation in program.jaxpr.eqns:
-        name = equation.primitive.name
-        if is_scan_body and name == "optimization_barrier":
-            return True
-        if any(_has_scan_with_barrier(inner, name == "scan") for inner in inner_programs(equation)):
-            return True
-    return False
+        return super()._effort_options(traced) or _options_for("medium")
 
 
 def _choose_compile_effort(work: WorkEstimate, runs_once: bool, has_passes: bool = False) -> str:

@@ -23,6 +23,7 @@ __all__ = [
     "calls_jax_function",
     "find_used_variables",
     "has_callbacks",
+    "has_scan_with_barrier",
     "inner_programs",
     "uses_mutable_array",
 ]  # fmt: skip
@@ -42,6 +43,17 @@ def inner_programs(eqn: jex.JaxprEqn) -> list[jex.Jaxpr]:
     """The programs among the parameters of an equation."""
     values = eqn.params.get("branches", ()) if eqn.primitive.name == "cond" else eqn.params.values()
     return [value for value in values if isinstance(value, jex.Jaxpr)]
+
+
+def has_scan_with_barrier(program: jex.Jaxpr, is_scan_body: bool = False) -> bool:
+    """Tell whether the body of some `scan` in a program has an optimization barrier among its own operations."""
+    for equation in program.jaxpr.eqns:
+        name = equation.primitive.name
+        if is_scan_body and name == "optimization_barrier":
+            return True
+        if any(has_scan_with_barrier(inner, name == "scan") for inner in inner_programs(equation)):
+            return True
+    return False
 
 
 def has_callbacks(program: jex.Jaxpr) -> bool:
