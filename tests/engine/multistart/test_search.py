@@ -385,7 +385,9 @@ def test_a_time_limit_ends_an_endless_search(limit, searched):
     assert fl.minimize(loss, START, starts=10**8, **limit).status.ending is fl.Ending.BUDGET
 
 
-def test_an_interrupted_search_resumes_to_the_same_bits(searched, tmp_path, monkeypatch):
+def test_an_interrupted_search_resumes_to_the_same_bits(tmp_path, monkeypatch):
+    # The module's fixture may have been compiled with other options, before those of the tests were set.
+    searched = fl.minimize(loss, START, starts=20)
     monkeypatch.setattr("fallline.core.running.pacing.CHUNK_SECONDS", 0)
     for step in (2, 9):
         stopped = fl.minimize(
