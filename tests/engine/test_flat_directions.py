@@ -706,6 +706,17 @@ def test_a_factorization_of_data_with_an_offset_reaches_the_svd_in_jit(x32):
         assert value == pytest.approx(least_error(matrix, 3), rel=1e-4)
 
 
+def test_a_radius_that_noise_has_shrunk_does_not_end_a_factorization_in_jit(x32):
+    """Without a long step at their end, these runs can stop 0.4% to 11% above the least error."""
+    solve = jax.jit(factorize)
+    for seed in (47, 59, 62):
+        random = np.random.default_rng(seed)
+        matrix = 1000 + random.normal(size=(60, 50))
+        success, value = solve(matrix, 0.01 * random.normal(size=(110, 3)))
+        assert success
+        assert value == pytest.approx(least_error(matrix, 3), rel=1e-3)
+
+
 @pytest.mark.parametrize(("solve", "num_rows"), [(factorize, 12), (jax.jit(factorize), 12), (jax.jit(factorize), 120)])
 def test_factors_that_hide_tiny_data_in_their_rounding_errors_are_no_success(x32, solve, num_rows):
     random = np.random.default_rng(0)

@@ -1,10 +1,8 @@
 """The trust-region method as a `Solver`, for compiled code. `solvers.trust_region` describes it."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import equinox as eqx
 import jax
@@ -38,6 +36,7 @@ _PRODUCTS_PER_BLOCK = 64  # products that are computed at once; more gain no spe
 _EQUILIBRATION_SWEEPS = 2
 _ESCAPE_ROUNDINGS = 100  # an escape from a saddle must lower the value by this many machine epsilons
 _ESCAPE_NOISE = 1e-3  # the size of the random part of the unit direction in which a saddle is left
+_LONG_STEP_FRACTION = 0.03  # of the point's scaled norm; a bent valley is still nearly straight over so much
 _FLAT_DIRECTIONS = 6  # random ones; a product of variables has the right sign in half of them
 _ZERO_MINIMUM_GAIN = 0.1  # a Newton step that promises this fraction of the value points to a minimum near 0
 
@@ -55,6 +54,13 @@ class TrustRegionState(State):
     def has_given_up(self) -> Bool[Array, ""]:
         """Whether the radius has collapsed at a point that is not stationary."""
         return self.radius == 0
+
+
+class _Escape(NamedTuple):
+    """An iterate, and the products with the Hessian that the search for it has taken."""
+
+    iterate: Iterate
+    num_products: Array
 
 
 class TrustRegion(Solver):
@@ -150,20 +156,21 @@ class TrustRegion(Solver):
         """Search for a lower point if the run has ended without positive curvature. Return the iterate and the cost."""
         model = current.model
         is_needed = current.done & (model is None or model.eigenvalues[0] <= model.eigenvalue_error)
-        num_directions = _FLAT_DIRECTIONS + (model is None)
-        num_products = 2 * _LANCZOS_STEPS + 1 if model is None else 0
-        num_values = 2 * _ESCAPE_HALVINGS * num_directions
-        calls = Calls(gradient=is_needed, value=is_needed * num_values, hvp=is_needed * num_products)
+        num_values = 2 * _ESCAPE_HALVINGS * (_FLAT_DIRECTIONS + 2 * (model is None))
         parts = self, oracle.problem, oracle.template
+        end = _Escape(current, num_products=jnp.int32(0))
         if self.is_in_batch:
-            return step_where(is_needed, TrustRegion._escape_saddle, current, *parts), calls
-        return jax.lax.cond(is_needed, lambda: TrustRegion._escape_saddle(*parts, current), lambda: current), calls
+            escape = step_where(is_needed, TrustRegion._escape_saddle, end, *parts)
+        else:
+            escape = jax.lax.cond(is_needed, lambda: TrustRegion._escape_saddle(*parts, end), lambda: end)
+        return escape.iterate, Calls(gradient=is_needed, value=is_needed * num_values, hvp=escape.num_products)
 
-    def _escape_saddle(self, problem: Problem, template: PyTree, current: Iterate) -> Iterate:
-        """Search for a lower point along the most negative curvature, or along flat directions.
+    def _escape_saddle(self, problem: Problem, template: PyTree, end: _Escape) -> _Escape:
+        """Search for a lower point along the most negative curvature, a long Newton step, or flat directions.
 
-        If the search succeeds, return an iterate from which the run continues. Otherwise return `current` unchanged.
+        If the search succeeds, return an iterate from which the run continues. Otherwise return that of the `end`.
         """
+        current, num_products = end
         oracle = TracedOracle(problem, template)
         x, model = current.x, current.model
         is_free = self.box.is_free(x, current.gradient)
@@ -182,7 +189,15 @@ class TrustRegion(Solver):
             random_product = multiply_by_hessian(random_unit_vector)
             is_flat = is_free & (random_product == 0)
             flat_directions = is_flat * jax.random.normal(jax.random.key(1), (_FLAT_DIRECTIONS, x.size), x.dtype)
-            directions = jnp.vstack([curved_direction, flat_directions / jnp.sqrt(jnp.maximum(is_flat.sum(), 1))])
+            flat_directions /= jnp.sqrt(jnp.maximum(is_flat.sum(), 1))
+
+            # Noise in the values can shrink the radius until no step in it gains enough to be measured.
+            scale, num_probes = equilibrating_scale(multiply_by_hessian, jnp.ones_like(x), _EQUILIBRATION_SWEEPS)
+            widened = current._replace(radius=_LONG_STEP_FRACTION * jnp.linalg.norm(scale * x))
+            long_trial, num_cg_steps = truncated_cg_step(self.box, widened, multiply_by_hessian, scale, jnp.inf)
+            valley_direction = jnp.nan_to_num(long_trial.step / jnp.linalg.norm(long_trial.step))
+            directions = jnp.vstack([curved_direction, valley_direction, flat_directions])
+            num_products += 2 * _LANCZOS_STEPS + 1 + num_probes + num_cg_steps
 
             # Near a saddle of large data, only a step far longer than x changes the value.
             is_saddle = eigenvalue > _CLEARLY_NEGATIVE_FRACTION * jnp.max(jnp.abs(is_free * random_product))
@@ -208,7 +223,8 @@ class TrustRegion(Solver):
 
         # The next step builds a new model, and chooses a new radius.
         fresh = current._replace(radius=0 * current.radius, was_accepted=jnp.bool_(True), done=jnp.bool_(False))
-        return select_tree(has_succeeded, fresh._replace(x=lowest_point, value=value, gradient=gradient), current)
+        lower = fresh._replace(x=lowest_point, value=value, gradient=gradient)
+        return _Escape(select_tree(has_succeeded, lower, current), num_products)
 
 
 def _propose_step(oracle: TracedOracle, box: Box, current: Iterate) -> tuple[Model | None, TrialStep, Array, Calls]:
