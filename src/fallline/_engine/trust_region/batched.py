@@ -4,8 +4,6 @@ Every fit takes the steps that it would take alone, up to rounding, so that the 
 The spectrum comes from JᵀJ instead of J; a fit for which that loses too many digits ends here, and is run alone.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The trust-region subproblem by factorizations of H + μD², dense or sparse (Moré and Sorensen 1983)."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ..problem.factor import Factor

@@ -1,7 +1,5 @@
 """A quadratic model that holds the flat directions, in few dimensions where variables are too many for a dense one."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

@@ -1,7 +1,5 @@
 """The trust-region method as a Python loop over NumPy arrays, with dense, sparse or matrix-free steps."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import NamedTuple

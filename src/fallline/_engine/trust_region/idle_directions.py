@@ -1,7 +1,5 @@
 """The directions that Newton's method leaves out where each long step needs a new Hessian by finite differences."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ..problem.active_set import variable_sizes_of

@@ -4,8 +4,6 @@ The model knows nothing of a narrow zone of high curvature ahead, and a shorter 
 minimum along the step does, and the next model then has that curvature.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

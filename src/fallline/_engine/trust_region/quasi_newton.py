@@ -1,7 +1,5 @@
 """Quasi-Newton iterations that report to a monitor, for an exact gradient and for one by finite differences."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator
 

@@ -3,8 +3,6 @@
 A `Model`, and the public functions that take no `Oracle`, also take a batch of problems on the first axis.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 
