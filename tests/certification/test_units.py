@@ -164,6 +164,19 @@ def test_only_the_best_vertex_of_a_fit_on_timestamps_is_stationary(x64, origin, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("origin", [1e12, 1e13])
+def test_a_column_that_is_constant_to_twelve_digits_makes_no_wrong_vertex_stationary(x64, origin):
+    rng = np.random.default_rng(0)
+    rows = np.column_stack([origin + rng.normal(size=8), 100 * rng.normal(size=8), np.ones(8)])
+    y = rng.normal(size=8)
+    vertices = (np.linalg.solve(rows[list(three)], y[list(three)]) for three in itertools.combinations(range(8), 3))
+    _, *others = sorted(vertices, key=lambda w: np.abs(rows @ w - y).sum())
+    for vertex in (others[0], others[11]):
+        verdict = fl.certify(absolute_errors, vertex, args=(rows, y)).verdict
+        assert verdict in (Verdict.NOT_STATIONARY, Verdict.INCONCLUSIVE)
+
+
+@pytest.mark.slow
 def test_the_minimum_of_a_lasso_on_timestamps_has_no_descent(x64):
     rng = np.random.default_rng(4)
     columns = np.column_stack([1.7e9 + 3e7 * rng.random(20), rng.normal(50, 9, 20), rng.normal(size=20)])

@@ -39,6 +39,7 @@ _CLOSE_KINK_DISTANCE = 1e-3  # a kink within this times ‖x‖ may be why the g
 RANK_TOLERANCE = 1e-9  # rows whose independent part is below this count as dependent
 _MAX_NORMAL_ENTRIES = 2**25  # entries of the gradients of all kinks at a point
 _MIN_KINK_ARGUMENT_ERROR = 1e-11  # of a gap that counts as 0, relative to its terms
+_MIN_INDEPENDENCE = 1e-11  # relative singular value of the normals; their test takes a tenth of this for 0
 _MAX_CHEAP_KINKS = 6  # all pieces of so many take less time than compiling the test that would spare some of them
 _SLOPE_HEADROOM = 1.01  # keeps a tolerance just above a slope that it must accept
 
@@ -93,6 +94,9 @@ def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
     examination.measurements.gradient_norm = float(np.linalg.norm(gradient_along_kinks / examination.face.units))
     examination.measurements.gradient_scale = slope_tolerance / tolerance
 
+    if _does_rounding_hide_kinks(examination, initial_conditions):
+        return Finding(Shape.UNKNOWN, "rounding errors hide which kinks the point is on: center and scale the data")
+
     # If the conditions do not apply, the only exact test left is to try all sides of the kinks.
     why_undecided = initial_conditions.unclear
     if why_undecided and not are_pieces_cheap_to_test(examination, sum(kinks.operations_at_kink.values())):
@@ -102,6 +106,15 @@ def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
     if descent is not None:
         return _judge_descent(examination, kinks, descent)
     return _restrict_to_kinks(examination, kinks, conditions)
+
+
+def _does_rounding_hide_kinks(examination: Examination, conditions: KinkConditions) -> bool:
+    """Return whether huge terms cancel in kinks whose normals are nearly dependent, as for a nearly constant column."""
+    terms = np.abs(conditions.limits) @ np.abs(conditions.normals) @ np.abs(examination.flat_point)
+    if examination.machine_epsilon * terms <= examination.settings.tolerance * abs(examination.value):
+        return False
+    normals = conditions.normals / np.max(np.abs(conditions.normals), axis=0, initial=1.0)
+    return bool(np.linalg.matrix_rank(normals, rtol=_MIN_INDEPENDENCE) < np.linalg.matrix_rank(normals))
 
 
 def _judge_descent(examination: Examination, kinks: Kinks, descent: np.ndarray) -> Finding:
