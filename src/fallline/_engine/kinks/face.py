@@ -10,8 +10,6 @@ and rises to first order as a kink is left whose θ is inside its set. So a mini
 of the problem, whether or not the gradients of the gaps are independent (Griewank and Walther 2016, for `abs`).
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

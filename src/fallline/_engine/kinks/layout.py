@@ -1,7 +1,5 @@
 """`KinkLayout`: the gaps or slopes of all kinks of a problem as one flat vector."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import numpy as np

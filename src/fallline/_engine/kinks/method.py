@@ -8,8 +8,6 @@ tend to 0 at a finite penalty; in the end the point is projected onto these kink
 A small problem first gets the smooth method alone, for as long as that meets no kink.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import NamedTuple

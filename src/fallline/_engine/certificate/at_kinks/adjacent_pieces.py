@@ -5,8 +5,6 @@ The point is a minimum if it is one of each piece.
 A piece is the objective with a side for each kink, subject to the gaps having these sides (`cones`).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import itertools

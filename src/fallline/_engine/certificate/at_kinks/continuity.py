@@ -1,7 +1,5 @@
 """Whether the comparisons that switch at a point only bend the objective, as in a leaky ReLU, or may make it jump."""
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 import numpy as np

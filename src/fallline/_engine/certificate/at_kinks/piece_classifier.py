@@ -5,8 +5,6 @@ a fixed sign; its `sides` are True for the positive gaps. So each kink is an ine
 that a *held* kink, across which the value is known to rise, is an equation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

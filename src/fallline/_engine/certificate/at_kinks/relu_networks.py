@@ -1,7 +1,5 @@
 """The symmetries of ReLU networks, and their units whose weights are all 0."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ....core.errors import join_first_names
