@@ -274,6 +274,14 @@ def find_runaway_variables(
         noise = np.sqrt(np.mean(differences**2) / math.comb(12, 6))  # the standard deviation, after Moré and Wild
         negligible += 4 * noise if noise < _MAX_NOISE * abs(run.value) else 0
 
+    reason = f"the loss levels off as {join_names(problem, has_grown)} run away: bound them, or start elsewhere"
+    if has_grown.any() and flatness.curvatures is not None and run.start is not None:
+        # Terms that exceed the data by all digits cancel, and their noise hides the slope of the floor.
+        largest_term = np.nan_to_num(flatness.curvatures * run.x**2, posinf=0)[has_grown].max()
+        value_at_zero = abs(problem.objective.value(problem.clip_to_bounds(0 * run.x)))
+        if value_at_zero > 0 and np.finfo(float).eps * largest_term > value_at_zero + abs(run.value):
+            return UnexplainedFlatness(reason, "asymptote", [problem.clip_to_bounds(0 * run.x)])
+
     def descend_to_floor(x: np.ndarray, factor: float) -> tuple[np.ndarray, float]:
         scaled = problem.clip_to_bounds(np.where(has_grown, factor * x, x))
         floor = descend(problem.with_fixed_variables(is_leader, scaled), scaled)
@@ -293,7 +301,6 @@ def find_runaway_variables(
 
     # A floor that falls as 1/x goes on falling beyond infinity, where the variables have the other sign.
     restart = np.where(has_grown & falls_outward, -inner_x, inner_x)
-    reason = f"the loss levels off as {join_names(problem, has_grown)} run away: bound them, or start elsewhere"
     return UnexplainedFlatness(reason, "asymptote", [restart])
 
 

@@ -9,7 +9,7 @@ import numpy as np
 from .problem.active_set import variable_sizes_of
 from .problem.problem import HostProblem
 
-__all__ = ["find_dead_moves", "perturb", "random_direction"]
+__all__ = ["find_dead_moves", "perturb", "random_direction", "reverse_one_array"]
 
 _PERTURBATION = 0.3  # the root mean square of the move along flat directions, relative to each variable's size
 _MIN_DEAD_MOVE = 0.1  # relative to a variable's size; a perturbation moves it further than that anyway
@@ -28,6 +28,12 @@ def perturb(x: np.ndarray, flat_direction: np.ndarray | None) -> np.ndarray:
     relative_move = random_direction(len(x)) if flat_direction is None else flat_direction / sizes
     root_mean_square = np.linalg.norm(relative_move) / np.sqrt(len(x))
     return x + sizes * np.clip(_PERTURBATION * relative_move / root_mean_square, -1, 1)
+
+
+def reverse_one_array(problem: HostProblem, move: np.ndarray) -> np.ndarray:
+    """Reverse a move in the array that moves most. A term that couples it to another array then changes its sign."""
+    arrays = np.searchsorted(problem.array_ends, np.arange(len(move)), side="right")
+    return np.where(arrays == arrays[np.argmax(np.abs(move))], -move, move)
 
 
 @np.errstate(all="ignore")  # A variable on its bound has an infinite curvature.

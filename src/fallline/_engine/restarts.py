@@ -14,7 +14,7 @@ from .certificate.rule import default_tolerance
 from .collapse import explain_failure_by_collapse
 from .growing_samples import MIN_BLOCKS
 from .loop import Run
-from .perturbations import find_dead_moves, perturb, random_direction
+from .perturbations import find_dead_moves, perturb, random_direction, reverse_one_array
 from .plan import ProblemTraits, descends_by_differences
 from .problem.active_set import variable_sizes_of
 from .problem.feasible_moves import FeasibleMoves
@@ -98,6 +98,8 @@ class Restarts:
             starts = [run.x + distance * direction for distance in distances]
         elif (is_flat or is_on_plateau or is_jammed) and not problem.is_quadratic_program:
             starts = [np.where(is_dead, revived, perturb(run.x, flatness.flat_direction))]
+            if is_flat and run.steps < _MIN_PERTURBED_STEPS:  # So short a run may have kept the symmetry of its start.
+                starts.append(run.x + reverse_one_array(problem, starts[0] - run.x))
         else:
             return [revived] if is_on_asymptote and traits.descends_first and is_dead.any() else []
 
