@@ -1,7 +1,5 @@
 """Moves away from a flat end of a run, after which a descent may find a lower point. They are the same in each call."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Restart the default solver near the end of a run, where the certificate has found neither a minimum nor a descent."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Protocol
 

@@ -5,8 +5,6 @@ apart. They must not rise outward, and inward they must leave their limit gradua
 all, and a hinge leaves it at a definite point.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """`Axis`: the values of the objective as a single variable moves, however far."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -4,8 +4,6 @@ A function can be linear in nearly all directions from a corner, and still fall 
 x + y + z − 6·max(min(x, y) − z, 0) falls from the origin only near the face z = 0.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ min(x, y) or √(xy) at 0. The linear model then fails in mixed directions: its 
 like t².
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

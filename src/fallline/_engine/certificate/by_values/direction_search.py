@@ -5,8 +5,6 @@ descent. Narrow ones are found by minimizing the change over a cross-section of 
 problem wherever the original one is.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 

@@ -6,8 +6,6 @@ optimal if the other variables are at a minimum. An *idle* variable has lost its
 mean of a component with the weight 0 has.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

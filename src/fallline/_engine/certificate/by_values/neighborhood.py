@@ -1,7 +1,5 @@
 """Feasible points around a candidate minimum, and the values of the user's function there."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Plateaus: regions where a penalty or an underflow makes the objective constant, so that derivatives say nothing."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ...problem.active_set import variable_sizes_of

@@ -4,8 +4,6 @@ If one class of a softmax is separated and the others overlap, each weight takes
 then stays level only if it is free of every curved direction, including those that a certificate counts as flat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -57,10 +55,11 @@ def list_valley_floors(
         return
 
     # A variable without effect has rounding errors for its curvature, which a unit diagonal may magnify too much.
-    for min_rise in (0, abs(value)):
+    # Rows beside a thin margin may keep some curvature in one more direction of the floor.
+    for min_rise, added_nullity in ((0, 0), (abs(value), 0), (0, 1)):
         may_move = (problem.lower < x) & (x < problem.upper)
         for _ in range(_MAX_SPLITS):
-            if (split := _split_point(x, min_rise, hessian, may_move)) is None:
+            if (split := _split_point(x, min_rise, hessian, may_move, added_nullity)) is None:
                 break
             is_stopped = may_move & np.isfinite(np.where(split.null_part > 0, problem.upper, problem.lower))
             if not is_stopped.any():
@@ -86,7 +85,9 @@ def _find_dense_hessian(measurements: Measurements, model: ActiveSetModel | None
     return hessian
 
 
-def _split_point(x: np.ndarray, min_rise: float, hessian: np.ndarray, may_move: np.ndarray) -> _Split | None:
+def _split_point(
+    x: np.ndarray, min_rise: float, hessian: np.ndarray, may_move: np.ndarray, added_nullity: int
+) -> _Split | None:
     """Split the variables that may move into a null part and a curved part. Return None unless both exist."""
     block = hessian[np.ix_(may_move, may_move)]
     diagonal = np.abs(block.diagonal())
@@ -99,6 +100,7 @@ def _split_point(x: np.ndarray, min_rise: float, hessian: np.ndarray, may_move: 
     nullity = _count_null_eigenvalues(eigenvalues)
     if not nullity:
         return None
+    nullity += added_nullity
 
     curved_basis = np.zeros((len(x), len(eigenvalues) - nullity))
     curved_basis[may_move] = units[:, None] * eigenvectors[:, nullity:]
