@@ -296,6 +296,10 @@ def find_runaway_variables(
     rises_gradually = negligible < rise <= _MAX_FIRST_RISE * negligible
     outward_rise = descend_to_floor(run.x, 2.0)[1] if rise > negligible else np.nan
     falls_outward = outward_rise <= (negligible if rises_gradually else -negligible)
+
+    # A descent stalls in noise some way above the floor, so a slight rise outward proves no minimum.
+    is_noisy = negligible > (_MAX_VALLEY_GAIN + tolerance) * abs(run.value)
+    falls_outward |= is_noisy and outward_rise <= rise <= _MAX_NOISE * abs(run.value)
     if not (rise < -negligible or falls_outward):
         return None
 
