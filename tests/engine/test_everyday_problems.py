@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from jax.flatten_util import ravel_pytree
 from scipy import optimize, special, stats
 from sklearn.datasets import load_diabetes
 
@@ -239,11 +240,11 @@ def test_a_constrained_start_in_float32_works_where_jax_has_float64(x64):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "minima"), [(0, [2924.2455]), (4, [2903.911, 2927.5533])])
-def test_a_sum_of_squares_with_large_residuals_converges(seed, minima):
-    """Gauss–Newton alone needs over 10,000 steps. SciPy's BFGS confirms these minima.
+@pytest.mark.parametrize(("seed", "highest_minimum"), [(0, 2924.2455), (4, 2927.5533)])
+def test_a_sum_of_squares_with_large_residuals_converges(seed, highest_minimum):
+    """Gauss–Newton alone needs over 10,000 steps.
 
-    Which of two the second run reaches depends on the processor's rounding.
+    The second run reaches one of several minima, depending on the processor's rounding, so SciPy's BFGS confirms it.
     """
     table, targets = load_diabetes(return_X_y=True, scaled=False)
     inputs = table[:, [2, 3, 8]]
@@ -255,4 +256,9 @@ def test_a_sum_of_squares_with_large_residuals_converges(seed, minima):
         return ((predictions - targets) ** 2).mean() + 0.01 * sum((p[name] ** 2).sum() for name in "Wbv")
 
     found = fl.minimize(loss, start, steps=1000)
-    assert found.success and found.value in [pytest.approx(minimum, rel=1e-6) for minimum in minima]
+    assert found.success and found.value <= highest_minimum * (1 + 1e-6)
+    with jax.enable_x64(True):
+        end, unflatten = ravel_pytree(found.x64)
+        nearby = end * (1 + 1e-4 * random.normal(size=end.size))
+        confirmed = optimize.minimize(jax.jit(jax.value_and_grad(lambda x: loss(unflatten(x)))), nearby, jac=True)
+    assert found.value == pytest.approx(confirmed.fun, rel=1e-6)
