@@ -278,9 +278,10 @@ def find_runaway_variables(
     if has_grown.any() and flatness.curvatures is not None and run.start is not None:
         # Terms that exceed the data by all digits cancel, and their noise hides the slope of the floor.
         largest_term = np.nan_to_num(flatness.curvatures * run.x**2, posinf=0)[has_grown].max()
-        value_at_zero = abs(problem.objective.value(problem.clip_to_bounds(0 * run.x)))
-        if value_at_zero > 0 and np.finfo(float).eps * largest_term > value_at_zero + abs(run.value):
-            return UnexplainedFlatness(reason, "asymptote", [problem.clip_to_bounds(0 * run.x)])
+        zeros = problem.clip_to_bounds(0 * run.x)
+        do_terms_swamp_data = np.finfo(float).eps * largest_term > abs(problem.objective.value(zeros)) + abs(run.value)
+        if do_terms_swamp_data and descend(problem, zeros).value < run.value - _MAX_NOISE * abs(run.value):
+            return UnexplainedFlatness(reason, "asymptote", [zeros])
 
     def descend_to_floor(x: np.ndarray, factor: float) -> tuple[np.ndarray, float]:
         scaled = problem.clip_to_bounds(np.where(has_grown, factor * x, x))

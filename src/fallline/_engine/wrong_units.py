@@ -5,8 +5,6 @@ changes after further powers of ten. A position acts only through its ratio to a
 pairs are scaled too. `Scaling` and `find_level_scalings` take NumPy's arrays or JAX's.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import time
