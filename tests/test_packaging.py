@@ -34,10 +34,22 @@ def python(*args: str, environment: dict[str, str] | None = None) -> subprocess.
 
 README_SAYS = ("chains reached 0.99879", "local minimum", "PSGD, lr 0.01   0.015", "AdamW, lr 0.03  0.019")
 WITH_CODE = [
-    pytest.param(path, id=path.name, marks=pytest.mark.slow if path.name == "README.md" else pytest.mark.release)
+    pytest.param(path, id=path.name, marks=pytest.mark.release)
     for path in DOCUMENTS
-    if BLOCK.search(path.read_text("utf-8"))
+    if path.name != "README.md" and BLOCK.search(path.read_text("utf-8"))
 ]
+
+
+@pytest.mark.slow
+def test_the_code_of_the_readme_prints_what_it_says(tmp_path, monkeypatch, child_environment):
+    monkeypatch.chdir(tmp_path)
+
+    # The third decimal of a training loss depends on PyTorch's kernels, and these are the same on all x86 processors.
+    portable_kernels = {"MKL_CBWR": "COMPATIBLE", "ATEN_CPU_CAPABILITY": "default", "MPLBACKEND": "Agg"}
+    code = "\n".join(BLOCK.findall((ROOT / "README.md").read_text("utf-8")))
+    done = python("-c", code, environment=child_environment | portable_kernels)
+    assert done.returncode == 0, done.stderr
+    assert [words for words in README_SAYS if words not in done.stdout] == []
 
 
 @pytest.mark.slow
@@ -48,13 +60,11 @@ def test_the_code_blocks_of_a_document_run(path, tmp_path, monkeypatch):
     scope = {"__name__": "__main__"}
     has_64_bits = jax.config.jax_enable_x64
     try:
-        with contextlib.redirect_stdout(io.StringIO()) as printed:
+        with contextlib.redirect_stdout(io.StringIO()):
             for block in BLOCK.findall(path.read_text("utf-8")):
                 exec(compile(block, path.name, "exec"), scope)
     finally:  # a document may switch to 64 bits
         jax.config.update("jax_enable_x64", has_64_bits)
-    if path.name == "README.md":
-        assert all(words in printed.getvalue() for words in README_SAYS)
 
 
 def test_the_readme_says_what_it_is_then_the_commands_an_example_and_the_limits():
