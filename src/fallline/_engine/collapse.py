@@ -6,8 +6,6 @@ No straight ray stays inside such a funnel, so the evidence is the way back towa
 2. that gain is lost when the other variables move very slightly, unlike the steady gain toward a kink.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

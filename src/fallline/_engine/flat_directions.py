@@ -264,18 +264,21 @@ def find_runaway_variables(
         growths[flatness.edge.is_undetermined] = 0
     stalls_early = problem.machine_epsilon > np.finfo(float).eps and not problem.route.descends_first
     has_grown = growths > (MIN_FLOAT32_GROWTH if stalls_early else MIN_GROWTH)
+    if not has_grown.any():
+        return None
     is_leader = np.arange(len(growths)) == np.argmax(growths)
     tolerance = default_tolerance(problem.machine_epsilon)
     negligible = tolerance * abs(run.value)
-    if has_grown.any():  # Huge terms that cancel leave noise, above all if a part of the loss is computed in float32.
-        nearby = (np.where(has_grown, scale * run.x, run.x) for scale in _NOISE_SCALES)
-        moves = FeasibleMoves(problem, run.x)
-        differences = np.diff([moves.value_if_feasible(x) for x in nearby], 6)
-        noise = np.sqrt(np.mean(differences**2) / math.comb(12, 6))  # the standard deviation, after Moré and Wild
-        negligible += 4 * noise if noise < _MAX_NOISE * abs(run.value) else 0
+
+    # Huge terms that cancel leave noise, above all if a part of the loss is computed in float32.
+    nearby = (np.where(has_grown, scale * run.x, run.x) for scale in _NOISE_SCALES)
+    moves = FeasibleMoves(problem, run.x)
+    differences = np.diff([moves.value_if_feasible(x) for x in nearby], 6)
+    noise = np.sqrt(np.mean(differences**2) / math.comb(12, 6))  # the standard deviation, after Moré and Wild
+    negligible += 4 * noise if noise < _MAX_NOISE * abs(run.value) else 0
 
     reason = f"the loss levels off as {join_names(problem, has_grown)} run away: bound them, or start elsewhere"
-    if has_grown.any() and flatness.curvatures is not None and run.start is not None:
+    if flatness.curvatures is not None:
         # Terms that exceed the data by all digits cancel, and their noise hides the slope of the floor.
         largest_term = np.nan_to_num(flatness.curvatures * run.x**2, posinf=0)[has_grown].max()
         zeros = problem.clip_to_bounds(0 * run.x)
@@ -291,7 +294,7 @@ def find_runaway_variables(
         return floor.x, floor.value - run.value if is_feasible and has_descended else np.nan
 
     inner_x, rise = run.x, 0.0
-    for _ in range(int(np.log10(growths.max())) if has_grown.any() else 0):
+    for _ in range(int(np.log10(growths.max()))):
         if abs(rise) <= negligible:
             inner_x, rise = descend_to_floor(inner_x, 0.1)
     rises_gradually = negligible < rise <= _MAX_FIRST_RISE * negligible

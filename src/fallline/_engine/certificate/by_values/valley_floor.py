@@ -88,7 +88,7 @@ def _find_dense_hessian(measurements: Measurements, model: ActiveSetModel | None
 def _split_point(
     x: np.ndarray, min_rise: float, hessian: np.ndarray, may_move: np.ndarray, added_nullity: int
 ) -> _Split | None:
-    """Split the variables that may move into a null part and a curved part. Return None unless both exist."""
+    """Split the movable variables into a curved part and a null one, widened by `added_nullity`, if there is one."""
     block = hessian[np.ix_(may_move, may_move)]
     diagonal = np.abs(block.diagonal())
     if len(diagonal) < 2 or not diagonal.any():
