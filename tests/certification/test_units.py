@@ -164,12 +164,13 @@ def test_only_the_best_vertex_of_a_fit_on_timestamps_is_stationary(x64, origin, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("origin", [1e12, 1e13])
-def test_a_column_that_is_constant_to_twelve_digits_makes_no_wrong_vertex_stationary(x64, origin):
+@pytest.mark.parametrize("origin", [1e12, 1e13, 1e14, 1e15])
+def test_a_column_that_is_constant_to_twelve_digits_or_more_makes_no_wrong_vertex_stationary(x64, origin):
     rng = np.random.default_rng(0)
     rows = np.column_stack([origin + rng.normal(size=8), 100 * rng.normal(size=8), np.ones(8)])
     y = rng.normal(size=8)
-    vertices = (np.linalg.solve(rows[list(three)], y[list(three)]) for three in itertools.combinations(range(8), 3))
+    triples = (list(three) for three in itertools.combinations(range(8), 3) if np.ptp(rows[list(three), 0]))
+    vertices = (np.linalg.solve(rows[three], y[three]) for three in triples)
     _, *others = sorted(vertices, key=lambda w: np.abs(rows @ w - y).sum())
     for vertex in (others[0], others[11]):
         verdict = fl.certify(absolute_errors, vertex, args=(rows, y)).verdict

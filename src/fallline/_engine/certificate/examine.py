@@ -18,6 +18,7 @@ from ..problem.active_set import ActiveSetModel
 from ..problem.differences import Numerical
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.problem import HostProblem
+from .at_kinks.nonsmooth import HIDDEN_KINKS
 from .budget import Budget, RunSummary
 from .by_factorization.factorization import measure_by_factorization, note_dependent_constraints
 from .by_factorization.on_kinks import measure_on_kinks
@@ -127,7 +128,7 @@ def _test_optimality(
     if on_kinks is None or not on_kinks.on_face.is_minimum:
         general, model = _measure(budget, multipliers)
         is_decided = general.on_face.is_minimum or general.on_face.lower_point is not None
-        if on_kinks is None or is_decided:
+        if on_kinks is None or is_decided or general.on_face == HIDDEN_KINKS:
             finding = check_kkt_conditions(budget, general, model)
             return general, model, check_by_values(budget, general, finding, model, has_tested_kinks=False)
     return on_kinks, None, check_by_values(budget, on_kinks, on_kinks.on_face, None, has_tested_kinks=True)

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from ....landscape.relu_local_optimality import KinkConditions
 
 __all__ = [
+    "HIDDEN_KINKS",
     "RANK_TOLERANCE",
     "are_pieces_cheap_to_test",
     "can_test_kinks_exactly",
@@ -35,6 +36,7 @@ __all__ = [
     "locate_nearby_kinks",
 ]
 
+HIDDEN_KINKS = Finding(Shape.UNKNOWN, "rounding errors hide which kinks the point is on: center and scale the data")
 _CLOSE_KINK_DISTANCE = 1e-3  # a kink within this times ‖x‖ may be why the gradient does not vanish
 RANK_TOLERANCE = 1e-9  # rows whose independent part is below this count as dependent
 _MAX_NORMAL_ENTRIES = 2**25  # entries of the gradients of all kinks at a point
@@ -95,7 +97,7 @@ def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
     examination.measurements.gradient_scale = slope_tolerance / tolerance
 
     if _does_rounding_hide_kinks(examination, initial_conditions):
-        return Finding(Shape.UNKNOWN, "rounding errors hide which kinks the point is on: center and scale the data")
+        return HIDDEN_KINKS
 
     # If the conditions do not apply, the only exact test left is to try all sides of the kinks.
     why_undecided = initial_conditions.unclear
@@ -111,10 +113,15 @@ def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
 def _does_rounding_hide_kinks(examination: Examination, conditions: KinkConditions) -> bool:
     """Return whether huge terms cancel in kinks whose normals are nearly dependent, as for a nearly constant column."""
     terms = np.abs(conditions.limits) @ np.abs(conditions.normals) @ np.abs(examination.flat_point)
-    if examination.machine_epsilon * terms <= examination.settings.tolerance * abs(examination.value):
+    largest_blurred_value = examination.machine_epsilon * terms / examination.settings.tolerance
+    if largest_blurred_value <= abs(examination.value):
         return False
     normals = conditions.normals / np.max(np.abs(conditions.normals), axis=0, initial=1.0)
-    return bool(np.linalg.matrix_rank(normals, rtol=_MIN_INDEPENDENCE) < np.linalg.matrix_rank(normals))
+
+    # A column that is constant to all digits looks exactly dependent. Only the size of the data then gives it away.
+    do_terms_swamp_data = 0 < abs(examination.face.value(-examination.flat_point)) < largest_blurred_value
+    full_rank = min(normals.shape) if do_terms_swamp_data else np.linalg.matrix_rank(normals)
+    return bool(np.linalg.matrix_rank(normals, rtol=_MIN_INDEPENDENCE) < full_rank)
 
 
 def _judge_descent(examination: Examination, kinks: Kinks, descent: np.ndarray) -> Finding:
