@@ -283,7 +283,9 @@ def find_runaway_variables(
         largest_term = np.nan_to_num(flatness.curvatures * run.x**2, posinf=0)[has_grown].max()
         zeros = problem.clip_to_bounds(0 * run.x)
         do_terms_swamp_data = np.finfo(float).eps * largest_term > abs(problem.objective.value(zeros)) + abs(run.value)
-        if do_terms_swamp_data and descend(problem, zeros).value < run.value - _MAX_NOISE * abs(run.value):
+        from_zeros = descend(problem, zeros) if do_terms_swamp_data else run
+        is_lower = from_zeros.value < run.value - _MAX_NOISE * abs(run.value)
+        if is_lower and problem.infeasibility(from_zeros.x) <= tolerance:
             return UnexplainedFlatness(reason, "asymptote", [zeros])
 
     def descend_to_floor(x: np.ndarray, factor: float) -> tuple[np.ndarray, float]:
