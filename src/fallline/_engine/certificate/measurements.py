@@ -154,6 +154,10 @@ class Measurements:
         """Whether the constraints hold within the tolerance."""
         return (self.infeasibility or 0) <= self.tolerance
 
+    def record_flatness(self, **directions: np.ndarray) -> None:
+        """Store some fields of `flatness`."""
+        self.flatness = self.flatness._replace(**directions)
+
     def constraint_multipliers(self, num_constraints: int) -> np.ndarray:
         """Return the multipliers of the constraints as the vector λ of the Lagrangian f + λᵀc."""
         return -np.array([self.multipliers.get(f"constraint {row}", 0.0) for row in range(num_constraints)])

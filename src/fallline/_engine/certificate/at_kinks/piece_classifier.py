@@ -5,7 +5,6 @@ a fixed sign; its `sides` are True for the positive gaps. So each kink is an ine
 that a *held* kink, across which the value is known to rise, is an equation.
 """
 
-from collections.abc import Iterator
 from typing import NamedTuple
 
 import jax.numpy as jnp
@@ -136,7 +135,7 @@ class _PieceClassifier:
         num_variables = len(self._pieces.flat_point)
         curvatures = np.zeros(num_variables)
         gradient_sizes = np.zeros(num_variables)
-        for sides in self._list_all_sides():
+        for sides in self._selection.list_sides(self._pieces.gaps):
             piece = self._expand_piece(sides)
             curvatures = np.maximum(curvatures, np.abs(np.diagonal(piece.hessian)))
             gradient_sizes = np.maximum(gradient_sizes, np.abs(piece.gradient))
@@ -151,7 +150,7 @@ class _PieceClassifier:
         `curvatures` holds the largest second derivative of each variable, over all pieces.
         """
         pieces = self._pieces
-        first_piece = self._expand_piece(next(self._list_all_sides()))
+        first_piece = self._expand_piece(next(self._selection.list_sides(pieces.gaps)))
         remaining_slope = np.linalg.norm(first_piece.gradient @ null_space(first_piece.normals))
         rounding_error = self._relative_error * np.linalg.norm(self._gradient_sizes)
 
@@ -167,9 +166,6 @@ class _PieceClassifier:
         is_exactly_stationary = remaining_slope <= rounding_error
         curvature_tolerance = _MIN_CURVATURE if is_exactly_stationary else pieces.curvature_tolerance
         return slope_tolerance, max(curvature_tolerance, self._relative_error)
-
-    def _list_all_sides(self) -> Iterator[np.ndarray]:
-        return self._selection.list_sides(self._pieces.gaps)
 
     def _lagrangian_fields(
         self, sides: np.ndarray, multipliers: np.ndarray | float
@@ -217,7 +213,7 @@ class _PieceClassifier:
     def find_worst(self) -> PieceOutcome:
         """Classify the pieces in turn, and return the lowest shape. Negative curvature ends the search."""
         worst = PieceOutcome(PieceShape.RISES)
-        for sides in self._list_all_sides():
+        for sides in self._selection.list_sides(self._pieces.gaps):
             check_interruption()
             worst = min(worst, self._classify_piece(sides), key=lambda outcome: outcome.shape)
             if worst.shape is PieceShape.CURVES_DOWN:
@@ -300,7 +296,21 @@ class _PieceClassifier:
         hessian_error = _ERROR_MARGIN * np.linalg.norm(perturbed.hessian - expansion.hessian)
         zero_curvature_threshold = float(self._curvature_tolerance * hessian_norm + hessian_error)
 
-        ray = self._find_least_curved_ray(sides, expansion, lagrangian.hessian, cone, zero_curvature_threshold)
+        def find_lowest_ray(matrix: np.ndarray) -> CurvatureRay:
+            return find_min_curvature_in_cone(matrix, cone.weak_normals, cone.basis, zero_curvature_threshold)
+
+        ray = find_lowest_ray(lagrangian.hessian)
+        if ray.curvature > zero_curvature_threshold:
+            return PieceOutcome(PieceShape.RISES)
+
+        # Any other valid multipliers may prove a minimum too. The search for them cannot handle equations.
+        has_other_multipliers = null_space(cone.normals.T).size > 0
+        if has_other_multipliers and not len(self._selection.held_indices):
+            hessians = self._compute_constraint_hessians(sides, expansion)
+            ray = find_best_multipliers(
+                expansion.hessian, hessians, cone.normals, cone.multipliers, find_lowest_ray, zero_curvature_threshold
+            )
+
         if ray.curvature > zero_curvature_threshold:
             return PieceOutcome(PieceShape.RISES)
         if ray.curvature >= -zero_curvature_threshold:
@@ -315,38 +325,11 @@ class _PieceClassifier:
         descent_ray = CurvatureRay(curvature=ray.curvature / length**2, direction=direction / length)
         return PieceOutcome(PieceShape.CURVES_DOWN, "an adjacent piece may have negative curvature", descent_ray)
 
-    def _find_least_curved_ray(
-        self,
-        sides: np.ndarray,
-        expansion: _PieceExpansion,
-        lagrangian_hessian: np.ndarray,
-        cone: _CriticalCone,
-        tolerance: float,
-    ) -> CurvatureRay:
-        """Find the direction in the critical cone along which the Lagrangian of a piece has the least curvature.
-
-        A minimum is proved if any valid Lagrange multipliers give a curvature above `tolerance`. The multipliers
-        `cone.multipliers`, which give `lagrangian_hessian`, are tried first.
-        """
-
-        def find_lowest_ray(matrix: np.ndarray) -> CurvatureRay:
-            return find_min_curvature_in_cone(matrix, cone.weak_normals, cone.basis, tolerance)
-
-        ray = find_lowest_ray(lagrangian_hessian)
-        if ray.curvature > tolerance:
-            return ray
-
-        # The search for other multipliers cannot handle equations.
-        has_unique_multipliers = null_space(cone.normals.T).size == 0
-        if has_unique_multipliers or len(self._selection.held_indices):
-            return ray
-
+    def _compute_constraint_hessians(self, sides: np.ndarray, expansion: _PieceExpansion) -> np.ndarray:
+        """Return the Hessians of the inequalities cᵢ ≥ 0 of the piece that has this `expansion`."""
         # With the i-th unit vector as multipliers, the Lagrangian is L = f − cᵢ. So ∇²cᵢ = ∇²f − ∇²L.
         lagrangians = (self._expand_piece(sides, multipliers) for multipliers in np.eye(self._num_inequalities))
-        constraint_hessians = np.array([expansion.hessian - lagrangian.hessian for lagrangian in lagrangians])
-        return find_best_multipliers(
-            expansion.hessian, constraint_hessians, cone.normals, cone.multipliers, find_lowest_ray, tolerance
-        )
+        return np.array([expansion.hessian - lagrangian.hessian for lagrangian in lagrangians])
 
     def _check_continuity(self, sides: np.ndarray, expansion: _PieceExpansion) -> PieceOutcome | None:
         """Test whether the objective jumps between the point and the adjacent piece on these `sides` of the kinks.

@@ -16,7 +16,7 @@ from ...problem.matrices import Matrix
 from ...rounding import POINT_ERROR_IN_EPSILONS
 from ..kkt.feasibility import Feasibility
 from ..kkt.zero_minimum import NEGLIGIBLE_VALUE
-from ..measurements import Finding, Flatness, LowerPoint, Measurements, Shape
+from ..measurements import Finding, LowerPoint, Measurements, Shape
 from ..rule import (
     AT_LOWER_BOUND,
     NO_LOWER_VALUE,
@@ -148,7 +148,7 @@ class FactorizationEvidence(Evidence):
         record_hessian(measurements, model, hessian, self.curvature_tolerance)
         curvatures = np.full(len(model.x), np.inf)
         curvatures[model.is_free] = np.abs(hessian.diagonal())
-        measurements.flatness = Flatness(curvatures=curvatures)
+        measurements.record_flatness(curvatures=curvatures)
 
         if self._prove_positive_definite():
             return CurvatureSign.POSITIVE
@@ -186,7 +186,7 @@ class FactorizationEvidence(Evidence):
         scaled_direction, _ = self.model.estimate_min_curvature(self._factor)
         direction = self.model.step_to_user_units(scaled_direction)
         flat_part = direction * (direction @ self.model.x) / (direction @ direction)
-        self.measurements.flatness = self.measurements.flatness._replace(flat_part=flat_part, flat_direction=direction)
+        self.measurements.record_flatness(flat_part=flat_part, flat_direction=direction)
 
     def _estimate_value_errors(self, hessian: Matrix) -> None:
         """Estimate two errors of the objective's value: the effect of rounding x, and the noise of an evaluation.
@@ -348,8 +348,7 @@ class FactorizationEvidence(Evidence):
         """
         predicted_gain = self._newton_step.predicted_decrease
         self.measurements.predicted_decrease = predicted_gain
-        flatness = self.measurements.flatness
-        self.measurements.flatness = flatness._replace(newton_step=self._newton_step.change)
+        self.measurements.record_flatness(newton_step=self._newton_step.change)
         if not self._is_positive_definite:
             return self._check_decrease_with_singular_hessian()
         return self._report_gain(predicted_gain) if self._has_significant_gain() else None

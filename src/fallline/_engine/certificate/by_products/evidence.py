@@ -210,12 +210,10 @@ class ProductEvidence(Evidence):
                 _record_negative_curvature(examination, spectrum, spectrum.direction)
                 return CurvatureSign.NEGATIVE
         elif spectrum.eigenvalue_lower_bound < -examination.zero_curvature:
-            if finding := self.check_remaining_decrease():
-                return finding
             bound = spectrum.eigenvalue_lower_bound
             reason = f"no negative curvature was found, but λ_min may be as low as {bound:.2e}"
             advice = examination.settings.budget.advice_on_products
-            return Finding(Shape.UNKNOWN, f"{reason}; {advice}", obstacle="budget")
+            return self.check_remaining_decrease() or Finding(Shape.UNKNOWN, f"{reason}; {advice}", obstacle="budget")
 
         # Any negative curvature is within the tolerance `zero_curvature`, or is a rounding error.
         confidence = 1 - examination.settings.limits.failure_probability
@@ -472,6 +470,6 @@ def _record_flat_directions(examination: Examination, spectrum: Spectrum) -> Non
         user_basis, _ = np.linalg.qr(to_user_step(null_basis.T).T)
         null_vector = user_basis @ examination.random.standard_normal(null_basis.shape[1])
         flat_part = null_basis @ (examination.flat_point @ null_basis)
-        examination.record_flatness(flat_direction=null_vector, flat_part=to_user_step(flat_part))
+        examination.measurements.record_flatness(flat_direction=null_vector, flat_part=to_user_step(flat_part))
     elif spectrum.direction is not None:  # Lanczos' lowest Ritz vector is a random flat direction already.
-        examination.record_flatness(flat_direction=to_user_step(spectrum.direction))
+        examination.measurements.record_flatness(flat_direction=to_user_step(spectrum.direction))

@@ -185,7 +185,7 @@ class Examination:
         free_curvatures = curvatures if self.hessian is None else np.abs(self.hessian.diagonal()) / units**2
         all_curvatures = np.full(len(face.center), np.inf)  # A variable on its bound counts as infinitely stiff.
         all_curvatures[face.is_free] = free_curvatures
-        self.record_flatness(curvatures=all_curvatures)
+        self.measurements.record_flatness(curvatures=all_curvatures)
 
     def _rescale(self, units: np.ndarray) -> None:
         """Convert the point and its derivatives from the user's variables x to x / `units`."""
@@ -337,7 +337,3 @@ class Examination:
         self.lower_point = LowerPoint(x, descent.decrease)
         distance = float(np.linalg.norm(x - self.face.center))
         return f"; but at a distance of {distance:.1e} the value is lower by {descent.decrease:.2g}"
-
-    def record_flatness(self, **directions: np.ndarray) -> None:
-        """Store some fields of `Flatness` in the measurements."""
-        self.measurements.flatness = self.measurements.flatness._replace(**directions)

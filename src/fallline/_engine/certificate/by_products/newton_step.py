@@ -84,7 +84,7 @@ def take_newton_step(
         newton = _solve_by_products(examination, spectrum, deflated_rows, preconditioner)
     else:
         newton = _solve_by_eigenvectors(examination, spectrum, *spectrum.eigendecomposition)
-    examination.record_flatness(newton_step=examination.face.to_user_step(newton.step))
+    examination.measurements.record_flatness(newton_step=examination.face.to_user_step(newton.step))
     if spectrum.eigenvalue_lower_bound <= 0:
         return newton
 
