@@ -22,15 +22,22 @@ class _Conclusion(NamedTuple):
 NONDEGENERATE_MINIMUM = _Conclusion(Verdict.LOCAL_MINIMUM, "all curvature is positive")
 PROVED_LOWEST = _Conclusion(Verdict.GLOBAL_MINIMUM, "interval arithmetic excludes a lower value, up to the gap")
 
-# The verdict on a point around which the objective has each shape in the feasible directions.
-_VERDICTS = {
-    Shape.SLOPED: Verdict.NOT_STATIONARY,
-    Shape.CURVES_DOWN: Verdict.STRICT_SADDLE,
-    Shape.UNKNOWN: Verdict.INCONCLUSIVE,
-    Shape.FLAT: Verdict.SECOND_ORDER_STATIONARY,
-    Shape.RISES: Verdict.LOCAL_MINIMUM,
-    Shape.AT_LOWER_BOUND: Verdict.GLOBAL_MINIMUM,
-}
+
+def name_verdict(shape: Shape, *, has_symmetry: bool) -> Verdict:
+    """Return the verdict on a point around which the objective has this shape in the feasible directions."""
+    match shape:
+        case Shape.SLOPED:
+            return Verdict.NOT_STATIONARY
+        case Shape.CURVES_DOWN:
+            return Verdict.STRICT_SADDLE
+        case Shape.UNKNOWN:
+            return Verdict.INCONCLUSIVE
+        case Shape.FLAT:
+            return Verdict.SECOND_ORDER_STATIONARY
+        case Shape.RISES:
+            return Verdict.MINIMUM_MODULO_SYMMETRY if has_symmetry else Verdict.LOCAL_MINIMUM
+        case Shape.AT_LOWER_BOUND:
+            return Verdict.GLOBAL_MINIMUM
 
 
 def issue_certificate(x: PyTree, measurements: Measurements, finding: Finding) -> Certificate:
@@ -41,6 +48,5 @@ def issue_certificate(x: PyTree, measurements: Measurements, finding: Finding) -
         numbers["distance"] = None
     if finding.shape is Shape.CURVES_DOWN and finding.reason != measurements.on_face.reason:  # It lies off the face.
         numbers.update(rayleigh=None, lower=None)
-    rises_across_symmetry = finding.shape is Shape.RISES and measurements.symmetry_dimension > 0
-    verdict = Verdict.MINIMUM_MODULO_SYMMETRY if rises_across_symmetry else _VERDICTS[finding.shape]
+    verdict = name_verdict(finding.shape, has_symmetry=measurements.symmetry_dimension > 0)
     return Certificate(verdict, finding.reason, x, obstacle=finding.obstacle, **numbers)

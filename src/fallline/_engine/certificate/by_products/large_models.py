@@ -144,16 +144,10 @@ def certify_by_gradient_step(
         return conclude(Shape.UNKNOWN, "the gradient is not finite here")
 
     # Near a minimum of value 0 every decrease is large relative to the value, so this test says nothing there.
-    # Near such a minimum, a short step uphill multiplies the value by a large factor.
-    value_after_step = evaluation.value_after_step
-    uphill_value = value_after_step(np.copysign(tolerance**0.5, evaluation.gradient))
-    is_multiplied = abs(value) <= tolerance**0.5 * abs(uphill_value)
-    calls += Calls(value=2 if is_multiplied else 1)
-
-    # A step in all weights can also make the loss of a deep network explode, so a second test must agree.
-    is_near_zero = is_multiplied and is_value_near_zero(value, evaluation.flat_point, value_after_step, tolerance)
+    is_near_zero_minimum, probe_calls = _detect_zero_minimum(evaluation, tolerance)
+    calls += probe_calls
     is_half_precision = evaluation.machine_epsilon > _HALF_PRECISION_THRESHOLD
-    if is_near_zero and not is_half_precision:
+    if is_near_zero_minimum and not is_half_precision:
         return None
 
     relative_decrease = _FIRST_DECREASE
@@ -189,3 +183,19 @@ def _measure_gradient_step(evaluation: GradientAtPoint, gradient_norm: float, pr
     step = evaluation.gradient / -gradient_norm  # a unit vector, which is scaled in place to save memory
     step *= predicted_decrease / gradient_norm
     return evaluation.value - evaluation.value_after_step(step)
+
+
+def _detect_zero_minimum(first_order: GradientAtPoint, tolerance: float) -> tuple[bool, Calls]:
+    """Return whether the point is near a minimum of value 0, and the calls that were made.
+
+    Near such a minimum, a short step uphill multiplies the value by a large factor.
+    """
+    value = first_order.value
+    uphill_value = first_order.value_after_step(np.copysign(tolerance**0.5, first_order.gradient))
+    is_multiplied = abs(value) <= tolerance**0.5 * abs(uphill_value)
+    if not is_multiplied:
+        return False, Calls(value=1)
+
+    # A step in all weights can also make the loss of a deep network explode, so a second test must agree.
+    is_near_zero = is_value_near_zero(value, first_order.flat_point, first_order.value_after_step, tolerance)
+    return is_near_zero, Calls(value=2)
