@@ -169,8 +169,8 @@ def test_a_column_that_is_constant_to_twelve_digits_or_more_makes_no_wrong_verte
     rng = np.random.default_rng(0)
     rows = np.column_stack([origin + rng.normal(size=8), 100 * rng.normal(size=8), np.ones(8)])
     y = rng.normal(size=8)
-    triples = (list(three) for three in itertools.combinations(range(8), 3) if np.ptp(rows[list(three), 0]))
-    vertices = (np.linalg.solve(rows[three], y[three]) for three in triples)
+    triples = (list(three) for three in itertools.combinations(range(8), 3))
+    vertices = (np.linalg.solve(rows[three], y[three]) for three in triples if np.linalg.det(rows[three]))
     _, *others = sorted(vertices, key=lambda w: np.abs(rows @ w - y).sum())
     for vertex in (others[0], others[11]):
         verdict = fl.certify(absolute_errors, vertex, args=(rows, y)).verdict
