@@ -314,11 +314,8 @@ class BarrierMethod:
         """Return the smallest useful μ: its part of the value is negligible, or distances would be lost to rounding."""
         point = self.current
         negligible = 1e-9 * max(abs(point.value), 1e-6) / max(self.slack_problem.num_bounds, 1)
-        resolvable = (
-            100
-            * self.slack_problem.problem.machine_epsilon
-            * np.max(self.bound_multipliers * np.abs(point.v), initial=0)
-        )
+        machine_epsilon = self.slack_problem.problem.machine_epsilon
+        resolvable = 100 * machine_epsilon * np.max(self.bound_multipliers * np.abs(point.v), initial=0)
         return max(negligible, float(resolvable))
 
     def barrier_hessian(self) -> np.ndarray:

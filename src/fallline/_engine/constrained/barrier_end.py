@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 import numpy as np
 
 from ..problem.active_set import variable_sizes_of
@@ -16,14 +14,6 @@ _ACTIVE_DISTANCE_FRACTION = 0.6
 _MAX_EXTRAPOLATION = 0.1  # relative to a variable; after a longer step, the path has not been near its end
 
 
-class _PathEnd(NamedTuple):
-    """The end of the central path, with two rows of masks: the active lower bounds and the active upper bounds."""
-
-    v: np.ndarray
-    multipliers: np.ndarray
-    is_active: np.ndarray
-
-
 def find_final_point(run: BarrierMethod) -> tuple[np.ndarray, np.ndarray]:
     """Return the final x and the constraints' multipliers, both in the user's units.
 
@@ -33,15 +23,15 @@ def find_final_point(run: BarrierMethod) -> tuple[np.ndarray, np.ndarray]:
     slack_problem = run.slack_problem
     problem = slack_problem.problem
     n = slack_problem.n
-    end = _extrapolate_path(run) or _PathEnd(run.current.v, run.multipliers, _find_active_bounds(run))
-    at_lower, at_upper = end.is_active  # of the n variables, and then of the slacks
+    path_end = _extrapolate_path(run)
+    v, multipliers, is_active = path_end or (run.current.v, run.multipliers.copy(), _find_active_bounds(run))
+    at_lower, at_upper = is_active  # of the n variables, and then of the slacks
 
-    multipliers = end.multipliers.copy()
     is_inactive = ~(at_lower[n:] | at_upper[n:])
     multipliers[slack_problem.inequality_indices[is_inactive]] = 0
 
     x = slack_problem.to_user_point(run.current.v)
-    on_bounds = np.where(at_lower[:n], problem.lower, slack_problem.to_user_point(end.v))
+    on_bounds = np.where(at_lower[:n], problem.lower, slack_problem.to_user_point(v))
     on_bounds = np.where(at_upper[:n], problem.upper, on_bounds)
 
     if problem.may_evaluate(on_bounds):
@@ -49,10 +39,11 @@ def find_final_point(run: BarrierMethod) -> tuple[np.ndarray, np.ndarray]:
     return x, slack_problem.unscale_multipliers(multipliers)
 
 
-def _extrapolate_path(run: BarrierMethod) -> _PathEnd | None:
+def _extrapolate_path(run: BarrierMethod) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
     """Follow the tangent of the central path to μ = 0. Return None unless linear constraints have been solved.
 
     Moving only the active variables onto their bounds would violate the constraints. This step moves all.
+    Return v, the multipliers, and two rows of masks: the active lower bounds and the active upper bounds.
     """
     has_converged = run.controls.is_subproblem_solved and not run.monitor.has_ended
     if not (has_converged and run.slack_problem.has_linear_constraints and run.slack_problem.num_bounds):
@@ -67,7 +58,7 @@ def _extrapolate_path(run: BarrierMethod) -> _PathEnd | None:
         return None
     covered_fractions = np.stack([-step.v, step.v]) / run.slack_problem.distances_to_bounds(v)
     is_active = _find_touching_bounds(run) | (covered_fractions > _ACTIVE_DISTANCE_FRACTION)
-    return _PathEnd(v + step.v, run.multipliers + step.multipliers, is_active)
+    return v + step.v, run.multipliers + step.multipliers, is_active
 
 
 def _find_touching_bounds(run: BarrierMethod) -> np.ndarray:

@@ -32,14 +32,6 @@ _MARGIN_PER_PROGRESS = 0.1  # late in a run, the fraction of a distance that a s
 _REJECTED_RATIO = -1  # the ratio of actual to predicted reduction with which a rejected step counts for the radius
 
 
-class _Prediction(NamedTuple):
-    """What the model predicts for the fraction of a step that stays within the bounds."""
-
-    directional_derivative: Float[Array, ""]  # of φ along the whole step
-    penalty: Float[Array, ""]  # ν, raised so that the merit falls
-    reduction: Float[Array, ""]  # of the merit φ + ν‖h‖
-
-
 class Trial(NamedTuple):
     """The end of a step with the multipliers there, and the result of its test."""
 
@@ -129,19 +121,21 @@ def try_step(problem: Constrained, state: InteriorPointState, model: BarrierMode
     distances = bounds.distances(point.v)
     margin = jnp.minimum(_BOUNDARY_MARGIN, _MARGIN_PER_PROGRESS * barrier_progress(state))
     fraction = _fraction_to_boundary(distances, step, margin)
-    prediction = _predict_merit_reduction(model, scaled_solution, fraction, state.penalty, value_scale_of(state))
+    slope, penalty, predicted_reduction = _predict_merit_reduction(
+        model, scaled_solution, fraction, state.penalty, value_scale_of(state)
+    )
 
-    merit = _MeritFunction(problem, state, bounds, prediction.penalty)
+    merit = _MeritFunction(problem, state, bounds, penalty)
     old_merit = merit.combine(point.v, point.value, model.violation)
     uncorrected_v = point.v + fraction * step
     new_v, new_merit = _correct_poor_step(
-        merit, uncorrected_v, scaled_solution.pseudoinverse, model.scale, old_merit, predicted=prediction.reduction
+        merit, uncorrected_v, scaled_solution.pseudoinverse, model.scale, old_merit, predicted=predicted_reduction
     )
 
     # Compare the actual with the predicted reduction. A prediction within rounding errors counts as met.
     merit_error = merit.rounding_error()
-    is_measurable = prediction.reduction > merit_error
-    reduction_ratio = jnp.where(is_measurable, (old_merit - new_merit) / prediction.reduction, 1)
+    is_measurable = predicted_reduction > merit_error
+    reduction_ratio = jnp.where(is_measurable, (old_merit - new_merit) / predicted_reduction, 1)
 
     new_point = evaluate_point(problem, new_v, template=state.x)
     is_lower = (reduction_ratio > _MIN_REDUCTION_RATIO) & (new_merit <= old_merit + merit_error)
@@ -151,7 +145,7 @@ def try_step(problem: Constrained, state: InteriorPointState, model: BarrierMode
         length=fraction * jnp.linalg.norm(scaled_solution.change),
         on_boundary=scaled_solution.on_boundary,
         ratio=jnp.where(is_accepted, reduction_ratio, _REJECTED_RATIO),
-        slope=fraction * prediction.directional_derivative,
+        slope=fraction * slope,
         change=new_merit - old_merit,
     )
 
@@ -168,7 +162,7 @@ def try_step(problem: Constrained, state: InteriorPointState, model: BarrierMode
         is_accepted=is_accepted,
         is_unmeasurable=~is_measurable,
         merit_error=merit_error,
-        penalty=prediction.penalty,
+        penalty=penalty,
         radius=radius,
     )
 
@@ -229,10 +223,11 @@ def _fraction_to_boundary(distances: Array, change: Array, margin: Array) -> Arr
 
 def _predict_merit_reduction(
     model: BarrierModel, step: CompositeStep, fraction: Array, penalty: Array, value_scale: Array
-) -> _Prediction:
+) -> tuple[Array, Array, Array]:
     """Predict by how much a `fraction` of a step lowers the merit function, and choose the merit's penalty.
 
-    `value_scale` is the typical magnitude of the objective.
+    `value_scale` is the typical magnitude of the objective. Return the derivative of φ along the whole step, the
+    penalty ν, which is raised so that the merit falls, and the reduction of the merit φ + ν‖h‖.
     """
     slope = jnp.vdot(model.gradient, step.change)
     curvature = jnp.vdot(step.change, model.hessian @ step.change)
@@ -247,7 +242,7 @@ def _predict_merit_reduction(
 
     new_penalty = jnp.where(raised_penalty > 0, raised_penalty, jnp.where(value_scale > 0, value_scale, 1))
     merit_reduction = value_reduction + new_penalty * violation_reduction
-    return _Prediction(directional_derivative=slope, penalty=new_penalty, reduction=merit_reduction)
+    return slope, new_penalty, merit_reduction
 
 
 def _next_bound_multipliers(

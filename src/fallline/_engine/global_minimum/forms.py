@@ -23,7 +23,7 @@ from ...core.tracing._scalar_program import translate_to_graph
 from ..problem.differences import Numerical
 from ..problem.problem import HostProblem
 
-__all__ = ["BatchEvaluator", "is_compiled", "make_interval_bounder"]
+__all__ = ["BatchEvaluator", "finite_median", "is_compiled", "make_interval_bounder"]
 
 # a typical violation costs ten typical differences of the objective; the local solver does the rest
 _PENALTY_FACTOR = 10.0
@@ -129,9 +129,7 @@ class BatchEvaluator:
         if not violations.size:
             return values
         if self._penalties is None:
-            finite_values = values[np.isfinite(values)]
-            median = np.median(finite_values if finite_values.size else 0)
-            typical_difference = _typical_size(np.abs(values - median))
+            typical_difference = _typical_size(np.abs(values - finite_median(values)))
             typical_violations = np.array([_typical_size(column) for column in violations.T])
             self._penalties = _PENALTY_FACTOR * typical_difference / typical_violations
         return values + violations @ self._penalties
@@ -141,3 +139,9 @@ def _typical_size(sizes: np.ndarray) -> float:
     """The median of the positive finite numbers; 1 without any."""
     usable = sizes[(sizes > 0) & np.isfinite(sizes)]
     return float(np.median(usable)) if len(usable) else 1.0
+
+
+def finite_median(values: np.ndarray) -> float:
+    """The median of the finite values; 0 without any."""
+    finite = values[np.isfinite(values)]
+    return float(np.median(finite)) if len(finite) else 0.0

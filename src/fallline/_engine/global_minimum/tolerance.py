@@ -15,7 +15,7 @@ from ..._global.proof.intervals import EPS
 from ..constrained.multipliers import estimate_multipliers
 from ..problem.problem import HostProblem
 from ..rounding import SUM_ERROR_IN_EPSILONS
-from .forms import BatchEvaluator
+from .forms import BatchEvaluator, finite_median
 
 __all__ = ["DEFAULT_GAP", "GapTolerance"]
 
@@ -65,7 +65,7 @@ class GapTolerance:
         box_widths = self._problem.upper - self._problem.lower
         variable_sizes = np.minimum(np.abs(x), box_widths)
         nearby_values, _violations = self._evaluator(self._points_around(x, variable_sizes))
-        self._local_variation = _finite_median(np.abs(nearby_values - value))
+        self._local_variation = finite_median(np.abs(nearby_values - value))
 
         self._rounding_error = 0.0  # Forget the error at the previous best point.
         self.allow_rounding_at(x, value, bounder)
@@ -147,7 +147,7 @@ class GapTolerance:
         """The typical change of the objective over these steps, without a jump at the point itself."""
         near = self._evaluator(self._points_around(x, steps))[0]
         far = self._evaluator(self._points_around(x, 2 * steps))[0]
-        return _finite_median(np.abs(far - near))
+        return finite_median(np.abs(far - near))
 
     def _effect_of_violations(self, x: np.ndarray, sizes: np.ndarray) -> float:
         """The change of the minimum when the active constraints move by their tolerance."""
@@ -192,9 +192,3 @@ class GapTolerance:
         error = self._rounding_error + tolerance_near_zero
         cap = max(self._relative_gap * self._global_variation, _MAX_ERROR_RATIO * relative_allowance)
         return min(error, cap)
-
-
-def _finite_median(values: np.ndarray) -> float:
-    """The median of the finite values; 0 without any."""
-    finite = values[np.isfinite(values)]
-    return float(np.median(finite)) if len(finite) else 0.0

@@ -110,23 +110,16 @@ def solve_kink_conditions(
     )
 
 
-class _StationaryPoint(NamedTuple):
-    """Subgradients and multipliers with which the gradient of the Lagrangian L vanishes."""
-
-    state: RelaxationState  # holds the subgradients
-    multipliers: np.ndarray
-    weights: np.ndarray  # the derivative of L with respect to the value of each kink
-    argument_gradients: Matrix  # the gradients of the arguments of the kinks at the point, as rows
-
-
 def _solve_stationarity(
     relaxation: Relaxation, x: np.ndarray, location: KinkLocation, tolerance: float, subgradient_error: float
-) -> _StationaryPoint | None:
+) -> tuple[RelaxationState, np.ndarray, np.ndarray, Matrix] | None:
     """Solve ∇L = 0 for the subgradients θ and the multipliers by Newton's method. Return None if that fails.
 
     The equations are linear in θ unless kinks are nested, so the iteration ends when their Jacobian no longer changes.
 
     `tolerance` decides which constraints are active, and `subgradient_error` is the error that θ may have.
+
+    Return the state that holds θ, the multipliers, the weight ∂L/∂σ of each kink, and the rows ∇z of the kinks at `x`.
     """
     is_on_kink = location.is_on_kink
 
@@ -146,7 +139,7 @@ def _solve_stationarity(
 
         # If the last solve has not changed the Jacobian, the equations were linear, and that solve is final.
         if last_jacobian is not None and abs(jacobian - last_jacobian).max() <= subgradient_error * abs(jacobian).max():
-            return _StationaryPoint(state, multipliers, weights, argument_gradients) if did_last_solve_succeed else None
+            return (state, multipliers, weights, argument_gradients) if did_last_solve_succeed else None
 
         smooth_problem = relaxation.relaxed_problem(state)
         equations = StationarityEquations(smooth_problem, x, relaxation.layout, is_on_kink, jacobian, allowed_signs)

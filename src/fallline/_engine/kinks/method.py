@@ -10,7 +10,6 @@ A small problem first gets the smooth method alone, for as long as that meets no
 
 import dataclasses
 from collections.abc import Callable
-from typing import NamedTuple
 
 import numpy as np
 
@@ -50,22 +49,6 @@ _MAX_RETRIES = 2  # from the best point, each with widths a thousand times narro
 
 _MIN_GRADIENT_REDUCTION = 1e-2  # a stage may end early only after its gradient has fallen to this fraction
 _RETRY_WIDTH_FACTOR = 1e-3  # each retry multiplies the first widths by this
-
-
-class _Tolerance(NamedTuple):
-    """A relative tolerance of several machine epsilons, with a floor."""
-
-    floor: float
-    num_roundings: float
-
-    def at_precision(self, eps: float) -> float:
-        """Return the tolerance for the machine epsilon `eps`."""
-        return max(self.floor, self.num_roundings * eps)
-
-
-_ARGUMENT_TOLERANCE = _Tolerance(floor=1e-10, num_roundings=10)  # of the distance of an argument from its kink
-_SUBGRADIENT_TOLERANCE = _Tolerance(floor=1e-6, num_roundings=1e4)  # of the change of a subgradient in one stage
-_MIN_RELATIVE_WIDTH = _Tolerance(floor=1e-9, num_roundings=1e3)  # a narrower width leaves a subgradient too few digits
 
 
 def solve_with_kinks(
@@ -228,8 +211,7 @@ class _MethodOfMultipliers:
         smoothed_problem, update_curvature = self._smooth_kinks()
         unconstrained_problem = move_constraints_to_objective(smoothed_problem, stage.multipliers, stage.penalties)
 
-        proximal_weight = stage.proximal_weight
-        proximal_stiffness = proximal_weight / variable_sizes_of(stage.x) ** 2
+        proximal_stiffness = stage.proximal_weight / variable_sizes_of(stage.x) ** 2
         subproblem = add_proximal_term(unconstrained_problem, center=stage.x, stiffness=proximal_stiffness)
 
         inner_run = self._solve_subproblem(subproblem, update_curvature)
@@ -241,7 +223,7 @@ class _MethodOfMultipliers:
         has_moved = not np.array_equal(x, stage.x)
 
         have_parameters_converged, has_narrowed = self._update_slopes_and_widths(x, ended_before_step_limit)
-        if proximal_weight != 0:
+        if stage.proximal_weight != 0:
             smoothed_value = smoothed_problem.objective.uncounted_value(x)
             have_parameters_converged &= self._update_proximal_weight(x, smoothed_value)
 
@@ -341,7 +323,10 @@ class _MethodOfMultipliers:
         """
         stage = self.stage
         layout = self.relaxation.layout
-        machine_epsilon = self.problem.machine_epsilon
+        eps = self.problem.machine_epsilon
+        argument_tolerance = max(1e-10, 10 * eps)  # of the relative distance of an argument from its kink
+        subgradient_tolerance = max(1e-6, 1e4 * eps)  # of the change of a subgradient in one stage
+        min_relative_width = max(1e-9, 1e3 * eps)  # A narrower width leaves a subgradient too few digits.
 
         raw_arguments = self.relaxation.gaps(x, stage.relaxation_state)
         arguments = layout.map_blocks(SubgradientSet.ascent_direction, raw_arguments)
@@ -350,15 +335,13 @@ class _MethodOfMultipliers:
 
         # A kink has converged if x is on it, which means that |z| = width · |Δθ| is negligible, or if θ hardly changes.
         argument_scales = self.relaxation.typical_gap_changes(x, rounding_length_scales(x))
-        is_on_kink = (
-            stage.widths * subgradient_changes <= _ARGUMENT_TOLERANCE.at_precision(machine_epsilon) * argument_scales
-        )
-        has_fixed_subgradient = subgradient_changes <= _SUBGRADIENT_TOLERANCE.at_precision(machine_epsilon)
+        is_on_kink = stage.widths * subgradient_changes <= argument_tolerance * argument_scales
+        has_fixed_subgradient = subgradient_changes <= subgradient_tolerance
 
         # A width shrinks by a fixed factor down to its minimum, and never grows.
         new_widths = stage.widths
         if is_solved:
-            min_widths = _MIN_RELATIVE_WIDTH.at_precision(machine_epsilon) * argument_scales
+            min_widths = min_relative_width * argument_scales
             new_widths = np.minimum(np.maximum(min_widths, _WIDTH_NARROWING_FACTOR * stage.widths), stage.widths)
         has_narrowed = not np.array_equal(new_widths, stage.widths)
 

@@ -36,12 +36,9 @@ class AugmentedLagrangian(Function):
     def updated_multipliers(self, x: np.ndarray) -> np.ndarray:
         """Return ŷ, the first-order update of the multipliers at `x`."""
         rows = self.constraints.function.values(x)
-        limits = np.clip(
-            rows + self.multipliers / self.penalties, self.constraints.lower_limits, self.constraints.upper_limits
-        )
-        is_active = (
-            (limits == self.constraints.lower_limits) | (limits == self.constraints.upper_limits) | np.isnan(rows)
-        )
+        lower, upper = self.constraints.lower_limits, self.constraints.upper_limits
+        limits = np.clip(rows + self.multipliers / self.penalties, lower, upper)
+        is_active = (limits == lower) | (limits == upper) | np.isnan(rows)
         return np.where(is_active, self.multipliers + self.penalties * (rows - limits), 0)
 
     def values(self, x: np.ndarray) -> np.ndarray:

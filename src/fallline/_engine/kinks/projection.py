@@ -68,10 +68,9 @@ def _append_active_constraints(
     assert constraints is not None
     assert smoothed_constraints is not None
 
-    lower_limits, upper_limits = constraints.lower_limits, constraints.upper_limits
     at_lower, at_upper = constraints.find_active_limits(stage.x, tolerance)
     is_active = at_lower | at_upper
-    limits = np.where(at_lower, lower_limits, upper_limits)
+    limits = np.where(at_lower, constraints.lower_limits, constraints.upper_limits)
 
     def extended_residuals(point: np.ndarray) -> np.ndarray:
         violations = constraints.function.values(point) - limits

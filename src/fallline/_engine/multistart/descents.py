@@ -29,7 +29,7 @@ from ..problem.problem import HostProblem
 from ..problem.programs import ProgramSignature
 from ..solver import SHORT_RUN_STEPS, DefaultSolver
 from . import lbfgs
-from .ends import End, EndKind, end_of_run, falls_without_bound, free_gradient, value_tolerance
+from .ends import End, EndKind, end_of_run, free_gradient, reject_if_unbounded, value_tolerance
 
 __all__ = [
     "Method",
@@ -125,14 +125,8 @@ def descend(problem: HostProblem, trial: Trial, check_limits: Callable[[], None]
         inverse_curvatures = None
     else:
         end, inverse_curvatures = _descend_by_lbfgs(problem, trial, check_limits)
-    end = _reject_if_unbounded(problem, end, trial.target)
+    end = reject_if_unbounded(problem, end, trial.target)
     return Outcome(end, problem.objective.calls.copy(), inverse_curvatures)
-
-
-def _reject_if_unbounded(problem: HostProblem, end: End, target: float) -> End:
-    if end.is_valid and end.value < target and falls_without_bound(problem, end):
-        return end._replace(kind=EndKind.DIVERGED)
-    return end
 
 
 # ---- by the default solver ---------------------------------------------------------------------------
@@ -185,7 +179,7 @@ def descend_in_one_sweep(problem: HostProblem, starts: np.ndarray, max_steps: in
     kinds[(codes == Ending.DIVERGED) | ~np.isfinite(metrics).all(axis=1)] = EndKind.DIVERGED
     first_values = np.asarray(runs.history["value"])[:, 0].tolist()
     ends = map(End, points, metrics, map(EndKind, kinds), starts, first_values)
-    return [_reject_if_unbounded(problem, end, np.inf) for end in ends]
+    return [reject_if_unbounded(problem, end) for end in ends]
 
 
 # ---- by L-BFGS ---------------------------------------------------------------------------------------

@@ -25,8 +25,8 @@ __all__ = [
     "end_of_solution",
     "STOPPED",
     "export_ends",
-    "falls_without_bound",
     "free_gradient",
+    "reject_if_unbounded",
     "restore_ends",
     "value_tolerance",
 ]
@@ -117,7 +117,12 @@ def end_of_solution(problem: HostProblem, solved: Solved) -> End:
     """Return the end of a whole run. Unless a certificate has accepted it, the run may have been collapsing."""
     end = end_of_run(problem, solved.run)
     is_accepted = solved.termination is Ending.CONVERGED and solved.certificate is not None
-    if end.is_valid and not is_accepted and falls_without_bound(problem, end):
+    return end if is_accepted else reject_if_unbounded(problem, end)
+
+
+def reject_if_unbounded(problem: HostProblem, end: End, target: float = np.inf) -> End:
+    """Mark a valid end below the `target` as diverged if its descent was collapsing or running away."""
+    if end.is_valid and end.value < target and _falls_without_bound(problem, end):
         return end._replace(kind=EndKind.DIVERGED)
     return end
 
@@ -129,7 +134,7 @@ def free_gradient(problem: HostProblem, x: np.ndarray, gradient: np.ndarray) -> 
     return Box(problem.lower, problem.upper).projected_gradient(x, gradient)
 
 
-def falls_without_bound(problem: HostProblem, end: End) -> bool:
+def _falls_without_bound(problem: HostProblem, end: End) -> bool:
     """Return whether a descent was collapsing or running away, although its end has a finite value.
 
     A small gradient rules both out. A large one may also belong to a kink, a constraint or an unfinished descent.

@@ -482,8 +482,7 @@ def polish_by_newton(problem: HostProblem, x: np.ndarray, multipliers: np.ndarra
     # Newton's steps may end slightly outside of the constraints, which `keep_feasible` forbids. So do not polish.
     if constraints.keep_feasible.any():
         return x, multipliers
-    lower_limits, upper_limits = constraints.lower_limits, constraints.upper_limits
-    is_inequality = lower_limits < upper_limits
+    is_inequality = constraints.lower_limits < constraints.upper_limits
 
     last_trusted = (x, multipliers)
     previous_length = np.inf

@@ -6,7 +6,6 @@ import copy
 import functools
 import math
 from collections.abc import Callable
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -70,8 +69,6 @@ _BYTES_PER_HESSIAN_ENTRY = 32.0  # for four copies in float64
 _PROBE_STEP = 1e-2  # relative; it changes each gradient entry that depends on the variable, also in float32
 _MAX_SHORT_COLUMN = 40  # entries; the widest common stencil has 27
 _NUM_PROBED_COLUMNS = 5  # their median is that of a typical column, also if one is dense
-
-_Fallback = TypeVar("_Fallback")
 
 # Colorings are detected once for all functions with the same code and data, and the work once for each program.
 _shared_colorings = SharedSlots[tuple[Coloring | None, Coloring | None]](max_keys=16)
@@ -670,9 +667,9 @@ class Compiled(Function):
         """Return the map v ↦ Hv for the Hessian H of weights · F, by differences if JAX has no second derivatives."""
         return self._exact_products(x, weights, fallback=lambda v: self._gradient_differences.products(x, weights)(v))
 
-    def _exact_products(
-        self, x: np.ndarray, weights: np.ndarray, fallback: Callable[[np.ndarray], _Fallback]
-    ) -> Callable[[np.ndarray], np.ndarray | _Fallback]:
+    def _exact_products[Fallback](
+        self, x: np.ndarray, weights: np.ndarray, fallback: Callable[[np.ndarray], Fallback]
+    ) -> Callable[[np.ndarray], np.ndarray | Fallback]:
         """Return the map v ↦ Hv, where H is the Hessian of the weighted sum of the outputs at `x`.
 
         The map returns `fallback(v)` if JAX has no second derivatives. For a large function, the gradient is linearized
@@ -688,7 +685,7 @@ class Compiled(Function):
                 self.signature, self.data, x.astype(self.dtype), self._pad_weights(weights).astype(self.dtype)
             )
 
-        def product(v: np.ndarray) -> np.ndarray | _Fallback:
+        def product(v: np.ndarray) -> np.ndarray | Fallback:
             linear_map = linearize()
             if linear_map is not None:
                 check_interruption()

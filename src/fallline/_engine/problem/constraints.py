@@ -50,9 +50,8 @@ def host_constraints(
     variables = problem
     if isinstance(variables, HostProblem):
         variables = Variables(variables.template, variables.rebuild, variables.lower, variables.upper)
-    n = len(variables.lower)
-    specs = parse_constraints(constraints, n)
-    converted = [_convert_constraint(spec, variables, args, n, traces=traces) for spec in specs]
+    specs = parse_constraints(constraints, len(variables.lower))
+    converted = [_convert_constraint(spec, variables, args, traces=traces) for spec in specs]
     if not any(len(constraint.lower_limits) for constraint in converted):
         return None
     combined = Constraints.join(converted)
@@ -60,13 +59,12 @@ def host_constraints(
     return combined
 
 
-def _convert_constraint(
-    constraint: ConstraintSpec, variables: Variables, args: tuple, n: int, *, traces: bool
-) -> Constraints:
-    """Convert one of the user's constraints to a function of flat vectors of length `n`, with its limits.
+def _convert_constraint(constraint: ConstraintSpec, variables: Variables, args: tuple, *, traces: bool) -> Constraints:
+    """Convert one of the user's constraints to a function of flat vectors, with its limits.
 
     `args` are the extra arguments of the user's function, and `traces` says whether JAX may compile that function.
     """
+    n = len(variables.lower)
     if constraint.matrix is not None:
         matrix = as_matrix(constraint.matrix, n)
         function, shapes = Linear(matrix), [jax.ShapeDtypeStruct(matrix.shape[:1], np.float64)]

@@ -66,6 +66,7 @@ def host_problem(problem: Problem, variables: Variables, *, judge: CostJudge | N
     """
     x, rebuild, lower, upper, _ = variables
     judge = judge or CostJudge(len(lower), descends_first=False)
+    compute_aux: _AuxFunction = _no_aux
 
     # `jax_problem` is the form that JAX-based methods use. It is None if the function gets finite differences.
     if isinstance(problem, Stream | RowMeanProblem):
@@ -73,11 +74,9 @@ def host_problem(problem: Problem, variables: Variables, *, judge: CostJudge | N
         cost = cost if judge.allows_descent else None
         jax_problem = problem if isinstance(problem, Oracles) else None
         objective = Scalar(function)
-        compute_aux = _no_aux
     elif isinstance(problem, Oracles):  # The user has given the derivatives.
         jax_problem = problem
         objective = Scalar(_function_from_oracles(problem, x, lower, upper))
-        compute_aux = _no_aux
         cost = None
         if isinstance(problem, TorchProblem) and judge.allows_descent:
             cost = judge(problem.estimate_work(), is_batched=False)

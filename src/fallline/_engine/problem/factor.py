@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -14,6 +13,7 @@ from .matrices import MAX_SMALL_MATRIX_ROWS, Matrix, as_csr, entries, equilibrat
 __all__ = ["Factor"]
 
 Solve = Callable[[np.ndarray], np.ndarray]
+_QdldlState = tuple[Any, tuple[np.ndarray, np.ndarray]]  # qdldl's solver, and its pattern
 
 _MAX_REFINEMENTS = 6  # each must halve the residual, and usually gains many digits
 _MAX_RESIDUAL = 1e-10  # residual of a solution, relative to the terms of its equations
@@ -59,20 +59,20 @@ class Factor:
         self.positive = 0
         self.negative = 0
         self._solve: Solve = lambda b: np.full_like(b, np.nan)
-        self._qdldl_state: tuple[Any, tuple[np.ndarray, np.ndarray]] | None = None  # qdldl's solver, and its pattern
+        self._qdldl_state: _QdldlState | None = None
         self._pivoted_solve: Solve | None = None  # SuperLU's solver, once a refinement has needed it
         if not np.isfinite(entries(matrix)).all():
             return
 
         # A sparse matrix whose factor would fill in is quicker as a dense one.
-        has_ordering = before is not None and before._qdldl_state is not None
-        may_become_dense = not is_dense(matrix) and not has_ordering and matrix.shape[0] <= MAX_DENSE_FACTOR_ROWS
+        previous_state = None if before is None else before._qdldl_state
+        may_become_dense = not is_dense(matrix) and previous_state is None and matrix.shape[0] <= MAX_DENSE_FACTOR_ROWS
         if may_become_dense and has_large_fill(matrix.dot, matrix.shape[0]):
             self.matrix = matrix.toarray()
 
         # Each method sets `self._solve`, and returns numbers with the signs of the eigenvalues, or none on a breakdown.
         if not is_dense(self.matrix):
-            pivots = self._factorize_by_qdldl(before)
+            pivots = self._factorize_by_qdldl(previous_state)
         elif len(self.matrix) <= MAX_SMALL_MATRIX_ROWS:
             pivots = self._factorize_by_eigenvalues()
         elif definite:
@@ -112,7 +112,8 @@ class Factor:
 
     def _factorize_by_cholesky(self) -> np.ndarray:
         """Factorize by Cholesky's method. Return the pivots, or none if it breaks down."""
-        lapack = _import_lapack()
+        from scipy.linalg import lapack
+
         triangle, failed = lapack.dpotrf(self.matrix.T, lower=True, clean=False)
         self._solve = lambda b: lapack.dpotrs(triangle, b, lower=True)[0]
         return np.zeros(0) if failed else np.diagonal(triangle)
@@ -122,7 +123,8 @@ class Factor:
 
         Return numbers with the signs of its eigenvalues, or an empty array if the factorization fails.
         """
-        lapack = _import_lapack()
+        from scipy.linalg import lapack
+
         scales = equilibrated(self.matrix, sweeps=3)
         matrix = self.matrix * scales * scales[:, None]
         factors, pivots, failed = lapack.dsytrf(matrix.T, lower=True, lwork=64 * len(scales))
@@ -142,10 +144,10 @@ class Factor:
         signs[block_rows[1::2]] = -1
         return np.zeros(0) if failed else signs
 
-    def _factorize_by_qdldl(self, previous_factor: Factor | None) -> np.ndarray:
+    def _factorize_by_qdldl(self, previous_state: _QdldlState | None) -> np.ndarray:
         """Factorize the sparse matrix as LDLᵀ without pivoting, by the library qdldl, and set `_solve`.
 
-        If `previous_factor` has the same sparsity pattern, its solver is overwritten, which saves the ordering.
+        If `previous_state` has the same sparsity pattern, its solver is overwritten, which saves the ordering.
 
         Return the diagonal of D, or an empty array if the factorization breaks down.
         """
@@ -158,16 +160,12 @@ class Factor:
             return np.zeros(0)
         pattern = upper.indptr, upper.indices
 
-        solver = None
-        if previous_factor is not None and previous_factor._qdldl_state is not None:
-            previous_solver, previous_pattern = previous_factor._qdldl_state
-            if all(map(np.array_equal, previous_pattern, pattern)):
-                solver = previous_solver
+        solver, previous_pattern = previous_state or (None, ())
         try:
-            if solver is None:
-                solver = qdldl.Solver(upper, upper=True)
-            else:
+            if solver is not None and all(map(np.array_equal, previous_pattern, pattern)):
                 solver.update(upper, upper=True)
+            else:
+                solver = qdldl.Solver(upper, upper=True)
         except RuntimeError:  # A pivot is 0.
             return np.zeros(0)
 
@@ -222,9 +220,3 @@ class Factor:
                 break
             x = x + solve(residual)
         return x, residual_norm
-
-
-def _import_lapack() -> ModuleType:
-    from scipy.linalg import lapack
-
-    return lapack

@@ -106,7 +106,10 @@ class PassFunction(Numerical):
 
     @property
     def num_blocks(self) -> int:
-        return self._rows.num_blocks if isinstance(self._rows, _TorchRows) else 1
+        if self.in_torch is None:
+            return 1
+        model = self.in_torch.model
+        return model.blocks.num_blocks if isinstance(model.blocks, RowBlocks) and model.ranks is None else 1
 
     def on_blocks(self, indices: range) -> PassFunction:
         assert isinstance(self._rows, _TorchRows)
@@ -142,11 +145,6 @@ class _TorchRows:
     def __init__(self, problem: RowMeanProblem, flattener: Flattener):
         self.problem = problem
         self._flattener = flattener
-
-    @property
-    def num_blocks(self) -> int:
-        model = self.problem.model
-        return model.blocks.num_blocks if isinstance(model.blocks, RowBlocks) and model.ranks is None else 1
 
     def on_blocks(self, indices: range) -> _TorchRows:
         blocks = self.problem.model.blocks

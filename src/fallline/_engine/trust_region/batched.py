@@ -181,9 +181,8 @@ def _accept_or_reject_steps(
 
     accepted_fits = indices[is_accepted]
     fits.x[accepted_fits] = trial_x[is_accepted]
-    fits.equations.value[accepted_fits] = trial.value[is_accepted]
-    fits.equations.gram[accepted_fits] = trial.gram[is_accepted]
-    fits.equations.gradient[accepted_fits] = trial.gradient[is_accepted]
+    for field, trial_field in zip(fits.equations, trial, strict=True):
+        field[accepted_fits] = trial_field[is_accepted]
     fits.radii[indices] = choose_next_radius(proposal, value_change, ratio, is_accepted, is_least_squares=True)
 
 

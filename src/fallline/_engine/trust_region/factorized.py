@@ -126,9 +126,8 @@ class FactorizedModel:
         """
         # The steepest descent step is −gradient in the scaled variables, with the length of the radius. Dividing by the
         # scale converts this step to the user's variables.
-        scaled_gradient = self.gradient
-        step_size = radius / max(float(np.linalg.norm(scaled_gradient)), np.finfo(float).tiny)
-        steepest_descent_step = -scaled_gradient / self.scale * step_size
+        step_size = radius / max(float(np.linalg.norm(self.gradient)), np.finfo(float).tiny)
+        steepest_descent_step = -self.gradient / self.scale * step_size
 
         # The corrected step fixes the variables that `step` takes beyond a bound, and minimizes the model over the
         # other variables. If the radius has limited `step`, the correction uses the same shifted Hessian H + μI.
@@ -137,10 +136,8 @@ class FactorizedModel:
         scaled_corrected_step = self._step_along_bounds(clipped_step * self.scale, hits_bound, is_shifted=on_boundary)
         corrected_step = scaled_corrected_step / self.scale
 
-        def predict_reduction(steps: np.ndarray) -> np.ndarray:
-            return self._predicted_reduction(scaled_steps=steps * self.scale)
-
-        return box.best_projected_step(x, [step, corrected_step, steepest_descent_step], predict_reduction)
+        directions = [step, corrected_step, steepest_descent_step]
+        return box.best_projected_step(x, directions, lambda steps: self._predicted_reduction(steps * self.scale))
 
     def _newton_gain_for(self, gradient: np.ndarray) -> np.float64:
         """The reduction of Newton's step for another gradient; with negative curvature, that of a gradient step."""

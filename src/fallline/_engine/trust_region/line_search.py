@@ -100,17 +100,16 @@ def _interpolate_minimum(low: _LinePoint, high: _LinePoint) -> float:
 
     The estimate is the vertex of a parabola if a parabola fits, and otherwise the point where the tangents cross.
     """
-    low_length, high_length = low.fraction, high.fraction
-    width = high_length - low_length
+    width = high.fraction - low.fraction
     derivative_change = high.derivative - low.derivative
     are_both_finite = np.isfinite(high.value + derivative_change)  # A sum is finite only if both terms are.
     can_interpolate = high.derivative > 0 and are_both_finite
     if not can_interpolate:
-        return low_length + width / 2
+        return low.fraction + width / 2
 
     # The coordinate t runs from 0 at `low` to 1 at `high`. The tangents of a parabola cross at t = 0.5.
     t_crossing = (low.value - high.value + high.derivative * width) / (derivative_change * width)
     is_parabola = abs(t_crossing - 0.5) < _PARABOLA_TOLERANCE
     t_minimum = -low.derivative / derivative_change if is_parabola else t_crossing
     t_inside = float(np.clip(t_minimum, _MIN_DISTANCE_TO_ENDS, 1 - _MIN_DISTANCE_TO_ENDS))
-    return low_length + width * t_inside
+    return low.fraction + width * t_inside
