@@ -397,7 +397,7 @@ def _rounding_warnings(model: ActiveSetModel) -> tuple[str, ...]:
 def _has_notable_cancellation(model: ActiveSetModel) -> bool:
     """Return whether cancellation in the fitted function makes rounding errors a notable part of the residuals."""
     cancellation_error = _cancellation_error(model)
-    data_norm = getattr(model.problem.objective, "magnitude", 0)  # It is 0 if the objective has no data.
+    data_norm = model.problem.objective.magnitude  # It is 0 if the objective has no data.
 
     # The error must far exceed ε · ‖data‖, the rounding error of the data itself. The constant is that margin.
     data_rounding_limit = _MIN_DATA_ROUNDINGS * model.problem.machine_epsilon * data_norm

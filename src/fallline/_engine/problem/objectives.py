@@ -44,6 +44,7 @@ class Scalar:
     def __init__(self, function: Function, calls: Counter[str] | None = None, as_squares: Squares | None = None):
         self.function = function
         self.as_squares = as_squares  # of a fit whose Jacobian is too costly for each step, for its standard errors
+        self.magnitude = as_squares.magnitude if as_squares else 0.0  # the norm of the data, which only a fit has
         self.calls = Counter[str]() if calls is None else calls
 
     def value(self, x: np.ndarray) -> float:

@@ -412,7 +412,7 @@ class FactorizationEvidence(Evidence):
         total_error = bound_error + self._error_from_rounding_x + self._value_noise + prediction_error
 
         # Only a data fit has a `magnitude`, the norm of its data. Its residuals must be negligible beside that norm.
-        data_norm = getattr(self.problem.objective, "magnitude", 0)
+        data_norm = self.problem.objective.magnitude
         return min(total_error, (self.tolerance * data_norm) ** 2) if data_norm else total_error
 
     def check_remaining_distance(self) -> Finding | None:

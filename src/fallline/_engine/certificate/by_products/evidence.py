@@ -343,8 +343,7 @@ class ProductEvidence(Evidence):
 
         # Only a data fit has a `magnitude`, the norm of its data. Its residuals must be negligible beside that norm.
         allowed_error = examination.value_rounding_error(bound) + _RELATIVE_GAIN_ERROR * newton.predicted_decrease
-        objective = examination.face.problem.objective
-        if data_norm := getattr(objective.as_squares or objective, "magnitude", 0):
+        if data_norm := examination.face.problem.objective.magnitude:
             allowed_error = min(allowed_error, (examination.settings.tolerance * data_norm) ** 2)
         examination.measurements.value_tolerance = allowed_error
 
