@@ -99,6 +99,7 @@ class _ModuleEvidence(Evidence):
         self.negative_curvature_direction = np.zeros(0)
         self.descent: DescentStep | None = None
         self.measurements = Measurements(self.value, self.tolerance, self.model.size, self.gradient_norm)
+        self.measurements.calls += Calls(gradient=1)
 
     def check_first_order(self) -> Finding | None:
         if self.gradient_norm and (gain := self._measure_newton_decrease()):
