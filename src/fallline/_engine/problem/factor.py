@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -112,8 +113,7 @@ class Factor:
 
     def _factorize_by_cholesky(self) -> np.ndarray:
         """Factorize by Cholesky's method. Return the pivots, or none if it breaks down."""
-        from scipy.linalg import lapack
-
+        lapack = _import_lapack()
         triangle, failed = lapack.dpotrf(self.matrix.T, lower=True, clean=False)
         self._solve = lambda b: lapack.dpotrs(triangle, b, lower=True)[0]
         return np.zeros(0) if failed else np.diagonal(triangle)
@@ -123,8 +123,7 @@ class Factor:
 
         Return numbers with the signs of its eigenvalues, or an empty array if the factorization fails.
         """
-        from scipy.linalg import lapack
-
+        lapack = _import_lapack()
         scales = equilibrated(self.matrix, sweeps=3)
         matrix = self.matrix * scales * scales[:, None]
         factors, pivots, failed = lapack.dsytrf(matrix.T, lower=True, lwork=64 * len(scales))
@@ -220,3 +219,9 @@ class Factor:
                 break
             x = x + solve(residual)
         return x, residual_norm
+
+
+def _import_lapack() -> ModuleType:
+    from scipy.linalg import lapack
+
+    return lapack
