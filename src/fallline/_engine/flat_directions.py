@@ -6,19 +6,19 @@ one farther away. *Runaway* variables have grown along a valley, straight or cur
 
 import functools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
 import numpy as np
 
 from ..core.errors import join_first_names
-from ..core.results.status import Ending
 from .certificate.measurements import Edge, Flatness
 from .certificate.rule import default_tolerance
 from .loop import Run
 from .problem.active_set import variable_sizes_of
 from .problem.feasible_moves import FeasibleMoves
 from .problem.problem import HostProblem
+from .profile import Descend, Profile
 
 __all__ = [
     "COPY_FRACTION",
@@ -53,6 +53,7 @@ MIN_FLOAT32_GROWTH = 10  # In float32, such a valley has a singular Hessian afte
 _NOISE_SCALES = 1 + 1e-3 * np.arange(-6, 7)  # Nearer points would round e⁻ˣ alike for a tiny x.
 _MAX_NOISE = 0.01  # relative; a larger change over so short a move belongs to a variable with a far origin
 _MAX_FIRST_RISE = 1e3  # in negligible changes; a tenth of x has 100 times the excess on 1/x², and far more at a wall
+_MAX_VALLEY_RISE = 1e-3  # of the leader's own term Hᵢᵢxᵢ²; if the others cancel less, it lies in no narrow valley
 _MAX_VALLEY_GAIN = 1e-4  # relative; a floor that looks level has about a certificate's tolerance left to gain
 
 
@@ -132,9 +133,12 @@ def find_descent_behind_hinge(problem: HostProblem, run: Run, flatness: Flatness
         return None
 
     # A peak of finite width has an effect once it is moved or widened far enough.
-    points = (run.x + distance * way for distance in _PROBE_DISTANCES for way in _list_single_moves(move))
-    onset = next((x for x in points if negligible < abs(moves.value_if_feasible(x) - level) < np.inf), None)
-    searches = [] if onset is None else _list_searches(moves, is_dormant, _REACH_FACTOR * np.max(np.abs(onset)))
+    def find_onset(way: np.ndarray) -> np.ndarray:
+        points = (run.x + distance * way for distance in _PROBE_DISTANCES)
+        return next((x for x in points if negligible < abs(moves.value_if_feasible(x) - level) < np.inf), 0 * way)
+
+    reach = _REACH_FACTOR * np.max(np.abs([find_onset(way) for way in _list_single_moves(move)]))
+    searches = _list_searches(moves, is_dormant, reach) if reach else []
     restart = min(searches, key=objective.value, default=run.x)
     return _report_plateau(problem, is_dormant, [restart]) if objective.value(restart) < level - negligible else None
 
@@ -253,7 +257,7 @@ def _search_at_random(moves: FeasibleMoves, mask: np.ndarray, reach: float, seed
 
 @np.errstate(all="ignore")
 def find_runaway_variables(
-    problem: HostProblem, run: Run, flatness: Flatness, descend: Callable[[HostProblem, np.ndarray], Run]
+    problem: HostProblem, run: Run, flatness: Flatness, descend: Descend
 ) -> UnexplainedFlatness | None:
     """Follow the floor of the valley: fix the variable that has grown most, and `descend` in the others.
 
@@ -266,7 +270,7 @@ def find_runaway_variables(
     has_grown = growths > (MIN_FLOAT32_GROWTH if stalls_early else MIN_GROWTH)
     if not has_grown.any():
         return None
-    is_leader = np.arange(len(growths)) == np.argmax(growths)
+    leader = int(np.argmax(growths))
     tolerance = default_tolerance(problem.machine_epsilon)
     negligible = tolerance * abs(run.value)
 
@@ -278,40 +282,41 @@ def find_runaway_variables(
     negligible += 4 * noise if noise < _MAX_NOISE * abs(run.value) else 0
 
     reason = f"the loss levels off as {join_names(problem, has_grown)} run away: bound them, or start elsewhere"
-    if flatness.curvatures is not None:
-        # Terms that exceed the data by all digits cancel, and their noise hides the slope of the floor.
-        largest_term = np.nan_to_num(flatness.curvatures * run.x**2, posinf=0)[has_grown].max()
-        zeros = problem.clip_to_bounds(0 * run.x)
-        do_terms_swamp_data = np.finfo(float).eps * largest_term > abs(problem.objective.value(zeros)) + abs(run.value)
-        from_zeros = descend(problem, zeros) if do_terms_swamp_data else run
+    terms = 0 * run.x if flatness.curvatures is None else np.nan_to_num(flatness.curvatures * run.x**2, posinf=0)
+
+    # Terms that exceed the data by all digits cancel, and their noise hides the slope of the floor.
+    zeros = problem.clip_to_bounds(0 * run.x)
+    if np.finfo(float).eps * terms[has_grown].max() > abs(problem.objective.value(zeros)) + abs(run.value):
+        from_zeros = descend(problem, zeros)
         is_lower = from_zeros.value < run.value - _MAX_NOISE * abs(run.value)
         if is_lower and problem.infeasibility(from_zeros.x) <= tolerance:
             return UnexplainedFlatness(reason, "asymptote", [zeros])
 
-    def descend_to_floor(x: np.ndarray, factor: float) -> tuple[np.ndarray, float]:
-        scaled = problem.clip_to_bounds(np.where(has_grown, factor * x, x))
-        floor = descend(problem.with_fixed_variables(is_leader, scaled), scaled)
-        is_feasible = problem.infeasibility(floor.x) <= tolerance
-        has_descended = floor.status.ending in (Ending.CONVERGED, Ending.STEP_LIMIT)  # Such a valley is slow to follow.
-        return floor.x, floor.value - run.value if is_feasible and has_descended else np.nan
-
-    inner_x, rise = run.x, 0.0
+    # A jump that rises steeply may have left a narrow valley, so a walk repeats it.
+    profile = Profile(problem, run, leader, has_grown, descend)
+    max_valley_rise, max_gradual_rise = _MAX_VALLEY_RISE * terms[leader], _MAX_FIRST_RISE * negligible
+    end = inner = profile.floors[0]
     for _ in range(int(np.log10(growths.max()))):
-        if abs(rise) <= negligible:
-            inner_x, rise = descend_to_floor(inner_x, 0.1)
-    rises_gradually = negligible < rise <= _MAX_FIRST_RISE * negligible
-    outward_rise = descend_to_floor(run.x, 2.0)[1] if rise > negligible else np.nan
+        if abs(inner.rise) <= negligible:
+            origin, inner = inner, profile.jump(inner, 0.1)
+            inner = profile.walk(origin, 0.1, negligible) if max_gradual_rise < inner.rise < max_valley_rise else inner
+    rise = inner.rise
+    outward_rise = profile.jump(end, 2.0).rise if rise > negligible else np.nan
+    if is_narrow := rise < max_valley_rise and outward_rise > negligible:
+        outward_rise = profile.walk(end, 2.0, negligible).rise
+    rises_gradually = negligible < rise <= max_gradual_rise
     falls_outward = outward_rise <= (negligible if rises_gradually else -negligible)
 
     # A descent stalls in noise some way above the floor, so a slight rise outward proves no minimum.
     is_noisy = negligible > (_MAX_VALLEY_GAIN + tolerance) * abs(run.value)
     falls_outward |= is_noisy and outward_rise <= rise <= _MAX_NOISE * abs(run.value)
-    if not (rise < -negligible or falls_outward):
-        return None
+    if falls_outward:  # A floor that falls as 1/x goes on falling beyond infinity, where the signs are reversed.
+        return UnexplainedFlatness(reason, "asymptote", [np.where(has_grown, -inner.x, inner.x)])
 
-    # A floor that falls as 1/x goes on falling beyond infinity, where the variables have the other sign.
-    restart = np.where(has_grown & falls_outward, -inner_x, inner_x)
-    return UnexplainedFlatness(reason, "asymptote", [restart])
+    if is_narrow:
+        profile.refine_minimum()
+    lowest = min(profile.floors, key=lambda floor: floor.rise)
+    return UnexplainedFlatness(reason, "asymptote", [lowest.x]) if lowest.rise < -negligible else None
 
 
 @np.errstate(all="ignore")  # A run without a minimum ends near overflow.

@@ -1,0 +1,72 @@
+"""The profile of a valley: the lowest value for each value of one variable, the *leader*."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+
+from ..core.results.status import Ending
+from .certificate.rule import default_tolerance
+from .loop import Run
+from .problem.problem import HostProblem
+
+__all__ = ["Descend", "Floor", "Profile"]
+
+type Descend = Callable[[HostProblem, np.ndarray], Run]
+
+_WALK_FRACTIONS = (0.004, 0.04, 0.15, 0.35, 0.55, 0.78, 1)  # of log(factor); the first steps learn the tangent
+
+
+class Floor(NamedTuple):
+    """A point of the floor, whose leader is `factor` times that of the run's end, and its `rise` above that end."""
+
+    factor: float
+    x: np.ndarray
+    rise: float
+
+
+class Profile:
+    """The `floors` found so far around the end of a `run`. The variables of `has_grown` move with the `leader`."""
+
+    def __init__(self, problem: HostProblem, run: Run, leader: int, has_grown: np.ndarray, descend: Descend):
+        self.problem, self.run, self.descend = problem, run, descend
+        self.is_leader = np.arange(len(run.x)) == leader
+        self.has_grown = has_grown
+        self.floors = [Floor(1.0, run.x, 0.0)]
+
+    def jump(self, origin: Floor, factor: float) -> Floor:
+        """Return the floor at `factor` times the leader of `origin`, by one descent. It may end in another valley."""
+        return self._descend_from(np.where(self.has_grown, factor * origin.x, origin.x), origin.factor * factor)
+
+    def walk(self, origin: Floor, factor: float, max_rise: float) -> Floor:
+        """Return that floor by continuation with a secant predictor, or the first one that exceeds `max_rise`."""
+        previous, floor = origin, self.jump(origin, factor ** _WALK_FRACTIONS[0])
+        for fraction in _WALK_FRACTIONS[1:]:
+            if floor.rise <= max_rise:
+                previous, floor = floor, self._follow_secant(previous, floor, origin.factor * factor**fraction)
+        return floor
+
+    def refine_minimum(self) -> None:
+        """Add the floor at the vertex of the parabola through the run's end and the nearest floors."""
+        nearest = sorted(self.floors, key=lambda floor: abs(floor.factor - 1))[:3]
+        offsets, rises = np.transpose([(floor.factor - 1, floor.rise) for floor in nearest])
+        if np.isfinite(rises).all():
+            curvature, slope, _ = np.polyfit(offsets, rises, 2)
+            if abs(slope) < curvature:  # Otherwise the parabola has no minimum nearby.
+                self._follow_secant(nearest[1], nearest[0], 1 - slope / (2 * curvature))
+
+    def _follow_secant(self, previous: Floor, last: Floor, factor: float) -> Floor:
+        tangent = (last.x - previous.x) / (last.factor - previous.factor)
+        return self._descend_from(last.x + (factor - last.factor) * tangent, factor)
+
+    def _descend_from(self, x: np.ndarray, factor: float) -> Floor:
+        """Descend with the leader fixed. The rise is NaN if that fails."""
+        problem = self.problem
+        x = problem.clip_to_bounds(x)
+        end = self.descend(problem.with_fixed_variables(self.is_leader, x), x)
+        is_feasible = problem.infeasibility(end.x) <= default_tolerance(problem.machine_epsilon)
+        has_descended = end.status.ending in (Ending.CONVERGED, Ending.STEP_LIMIT)  # Such a valley is slow to follow.
+        self.floors.append(
+            Floor(factor, end.x, end.value - self.run.value if is_feasible and has_descended else np.nan)
+        )
+        return self.floors[-1]
