@@ -10,6 +10,8 @@ from typing import NamedTuple
 import numpy as np
 
 from ...problem.active_set import ActiveSetModel, variable_sizes_of
+from ...problem.differences import Numerical
+from ...problem.matrices import dense
 from ...problem.problem import HostProblem
 from ..measurements import FreeHessian, Measurements
 
@@ -22,6 +24,8 @@ _FREE_INWARD_FRACTION = 0.5  # of the direction; the loss must leave its limit b
 # Eigenvalues of the Hessian with a unit diagonal, relative to the largest.
 _NULL_CURVATURE = 1e-8  # smaller ones are errors, whose ratios mean nothing
 _MAX_NULL_CURVATURE = 1e-5  # second differences err by no more
+_MIN_METRIC_SCALE = 1e-13  # smaller eigenvalues of an exact Hessian are rounding errors
+_ORIGIN_FRACTION = 1e-6  # of the point; it brings the margins of all rows to about 1 or less
 
 _MAX_RISE_RATIO = 1e-2  # outward over inward; on a symmetry, curved or not, both rises are about equal
 _MIN_INWARD_RISE = 1e-6  # relative to the value; a straight symmetry rises by rounding errors alone
@@ -51,15 +55,13 @@ def list_valley_floors(
     if problem.constraints is not None or len(x) > _MAX_VARIABLES:
         return
     hessian = _find_dense_hessian(measurements, model)
-    if hessian is None or not np.isfinite(hessian).all():
+    if hessian is None or not np.isfinite(hessian).all() or not hessian.diagonal().any():
         return
 
-    # A variable without effect has rounding errors for its curvature, which a unit diagonal may magnify too much.
-    # Rows beside a thin margin may keep some curvature in one more direction of the floor.
-    for min_rise, added_nullity in ((0, 0), (abs(value), 0), (0, 1)):
+    for metric, added_nullity in _list_metrics(problem, x, value, hessian):
         may_move = (problem.lower < x) & (x < problem.upper)
         for _ in range(_MAX_SPLITS):
-            if (split := _split_point(x, min_rise, hessian, may_move, added_nullity)) is None:
+            if (split := _split_point(x, metric, hessian, may_move, added_nullity)) is None:
                 break
             is_stopped = may_move & np.isfinite(np.where(split.null_part > 0, problem.upper, problem.lower))
             if not is_stopped.any():
@@ -70,6 +72,25 @@ def list_valley_floors(
             if not is_stopped.any():
                 break
             may_move &= ~is_stopped
+
+
+def _list_metrics(
+    problem: HostProblem, x: np.ndarray, value: float, hessian: np.ndarray
+) -> Iterator[tuple[np.ndarray, int]]:
+    """Yield the matrices beside which a curvature may count as 0, each with a number of further null directions."""
+    diagonal = np.abs(hessian.diagonal())
+    diagonal = np.maximum(diagonal, _NULL_CURVATURE**2 * diagonal.max())
+    yield np.diag(diagonal), 0
+
+    # A variable without effect has rounding errors for its curvature, which a unit diagonal may magnify too much.
+    yield np.diag(np.maximum(diagonal, abs(value) / variable_sizes_of(x) ** 2)), 0
+
+    # Near the origin, separated rows still have curvature. That metric is invariant under linear changes of variables.
+    function = problem.objective.function
+    if isinstance(function, Numerical) or problem.route.descends_first or not function.has_matrices(x):
+        yield np.diag(diagonal), 1  # Rows beside a thin margin may keep some curvature in one more direction.
+    elif np.isfinite(inner := dense(problem.objective.hessian(problem.clip_to_bounds(_ORIGIN_FRACTION * x)))).all():
+        yield inner, 0
 
 
 def _find_dense_hessian(measurements: Measurements, model: ActiveSetModel | None) -> np.ndarray | None:
@@ -86,26 +107,33 @@ def _find_dense_hessian(measurements: Measurements, model: ActiveSetModel | None
 
 
 def _split_point(
-    x: np.ndarray, min_rise: float, hessian: np.ndarray, may_move: np.ndarray, added_nullity: int
+    x: np.ndarray, metric: np.ndarray, hessian: np.ndarray, may_move: np.ndarray, added_nullity: int
 ) -> _Split | None:
-    """Split the movable variables into a curved part and a null one, widened by `added_nullity`, if there is one."""
-    block = hessian[np.ix_(may_move, may_move)]
-    diagonal = np.abs(block.diagonal())
-    if len(diagonal) < 2 or not diagonal.any():
+    """Split the movable variables into a curved part and a null one, widened by `added_nullity`, if there is one.
+
+    The null space of the `metric` is taken for a symmetry, and belongs to neither part.
+    """
+    may_move = may_move & (metric.diagonal() > 0)
+    if np.count_nonzero(may_move) < 2:
         return None
 
-    min_diagonal = np.maximum(min_rise / variable_sizes_of(x[may_move]) ** 2, _NULL_CURVATURE**2 * diagonal.max())
-    units = np.maximum(diagonal, min_diagonal) ** -0.5
-    eigenvalues, eigenvectors = np.linalg.eigh(units[:, None] * block * units)
+    # The columns of the basis are orthonormal in the metric.
+    units = metric.diagonal()[may_move] ** -0.5
+    scales, axes = np.linalg.eigh(units[:, None] * metric[np.ix_(may_move, may_move)] * units)
+    is_kept = np.abs(scales) > _MIN_METRIC_SCALE
+    lengths, axes = np.sqrt(np.abs(scales[is_kept])), axes[:, is_kept]
+    basis = np.zeros((len(x), len(lengths)))
+    basis[may_move] = units[:, None] * axes / lengths
+
+    eigenvalues, eigenvectors = np.linalg.eigh(basis.T @ hessian @ basis)
     nullity = _count_null_eigenvalues(eigenvalues)
     if not nullity:
         return None
     nullity += added_nullity
 
-    curved_basis = np.zeros((len(x), len(eigenvalues) - nullity))
-    curved_basis[may_move] = units[:, None] * eigenvectors[:, nullity:]
-    coordinates = x[may_move] / units @ eigenvectors[:, nullity:]
-    null_part = np.where(may_move, x, 0) - curved_basis @ coordinates
+    coordinates = x[may_move] / units @ axes * lengths
+    curved_basis = basis @ eigenvectors[:, nullity:]
+    null_part = basis @ coordinates - curved_basis @ (coordinates @ eigenvectors[:, nullity:])
     return _Split(null_part, curved_basis / eigenvalues[nullity:] @ curved_basis.T)
 
 
