@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 from scipy import stats
-from scipy.optimize import LinearConstraint, NonlinearConstraint, least_squares
+from scipy.optimize import LinearConstraint, NonlinearConstraint, least_squares, minimize
 
 import fallline as fl
 from fallline._engine.flat_directions import search_behind_edge
@@ -1003,3 +1003,94 @@ def test_a_minimum_that_float32_cannot_hold_is_no_success(x32, rate):
 def test_a_global_minimum_that_float32_cannot_hold_is_no_success(x32):
     solution = fl.global_minimize(lambda x: float(x[0] / 1e50 - 2) ** 2, [1e49], [1e51])
     assert not solution.success and solution.x64[0] == pytest.approx(2e50)
+
+
+@pytest.mark.parametrize("seed", [5, 6])
+def test_a_decay_on_a_huge_offset_does_not_end_as_a_line(x64, seed):
+    times = np.linspace(0, 100, 40)
+    noise = 50 * np.random.default_rng(seed).normal(size=40)
+    y = 1.7e9 + 3e4 * np.exp(-0.05 * times) + noise
+
+    def loss(p):
+        return float(np.sum((p[0] * np.exp(-p[1] * times) + p[2] - y) ** 2))
+
+    solution = fl.minimize(loss, np.array([1, 0.1, 1]), lower=np.zeros(3))
+    assert not solution.success or solution.value <= noise @ noise
+
+
+@pytest.mark.parametrize("lower", [None, np.array([0, -np.inf])])
+@pytest.mark.parametrize("seed", [5, 6, 7])
+def test_a_numpy_line_on_timestamps_succeeds_only_at_its_minimum(x64, seed, lower):
+    seconds = 60.0 * np.arange(40)
+    y = 2e4 + 3 * seconds + 20 * np.random.default_rng(seed).normal(size=40)
+    _, (least,), *_ = np.polyfit(seconds, y, 1, full=True)
+    solution = fl.minimize(
+        lambda p: float(np.sum((p[0] * (1.7e9 + seconds) + p[1] - y) ** 2)), np.zeros(2), lower=lower
+    )
+    assert not solution.success or solution.value == pytest.approx(least, rel=1e-5)
+
+
+@pytest.mark.parametrize(("xp", "first_time", "level", "slope"), [(np, 0, 5e4, -700), (jnp, 1985, 4e6, 3e4)])
+def test_two_exponentials_in_a_curved_valley_toward_a_line_are_no_success(x64, xp, first_time, level, slope):
+    centered = np.arange(36.0) - 17.5
+    times = first_time + np.arange(36.0)
+    powers, _ = np.linalg.qr(np.vander(centered, 4))
+    noise = np.random.default_rng(71 if xp is np else 72).normal(size=36)
+    y = level + slope * centered + abs(slope) * (noise - powers @ (noise @ powers))  # The best cubic is the line.
+
+    def loss(p):
+        value = xp.sum((p[0] * xp.exp(p[1] * times) + p[2] * xp.exp(p[3] * times) - y) ** 2)
+        return float(value) if xp is np else value
+
+    assert not fl.minimize(loss, np.array([1, 0.001, 1, -0.001])).success
+
+
+def softmax_loss(weights, rows, targets):
+    logits = rows @ weights
+    return jnp.mean(jax.nn.logsumexp(logits, 1) - jnp.sum(logits * targets, 1))
+
+
+def draw_one_separated_class(seed, margin, has_timestamps):
+    rng = np.random.default_rng(seed)
+    rows, normal = rng.normal(size=(240, 3)), rng.normal(size=3)
+    normal /= np.linalg.norm(normal)
+    distances = rows @ normal - 0.6
+    others = np.argmax(0.7 * rows @ rng.normal(size=(3, 3)) + rng.gumbel(size=(240, 3)), axis=1)
+    nearest = np.argsort(np.abs(distances))[:24]
+    rows[nearest] += np.outer(np.sign(distances[nearest]) * margin - distances[nearest], normal)
+    if has_timestamps:
+        rows = rows * [3e6, 15, 1] + [1.7e9, 40, 0]
+    return np.column_stack([rows, np.ones(240)]), np.eye(4)[np.where(distances > 0, 3, others)]
+
+
+@pytest.mark.parametrize(("seed", "margin", "has_timestamps"), [(3, 1e-4, False), (0, 1e-2, True), (3, 1e-2, True)])
+def test_a_class_that_is_separated_by_a_thin_margin_or_on_timestamps_is_no_success(x64, seed, margin, has_timestamps):
+    data = draw_one_separated_class(seed, margin, has_timestamps)
+    assert not fl.minimize(softmax_loss, np.zeros((4, 4)), args=data).success
+
+
+@pytest.mark.filterwarnings("ignore:64-bit numbers")
+@pytest.mark.parametrize("seed", [0, 3])
+def test_a_separated_class_on_timestamps_is_no_success_in_float32(x32, seed):
+    data = draw_one_separated_class(seed, 1e-3, has_timestamps=True)
+    assert not fl.minimize(softmax_loss, np.zeros((4, 4), np.float32), args=data).success
+
+
+def test_overlapping_classes_on_timestamps_keep_their_success(x64):
+    rows, targets = draw_one_separated_class(0, 1e-2, has_timestamps=True)
+    targets[:40] = np.eye(4)[np.arange(40) % 4]
+    solution = fl.minimize(softmax_loss, np.zeros((4, 4)), args=(rows, targets))
+    standardized = np.column_stack([stats.zscore(rows[:, :3]), rows[:, 3]])
+    expected = minimize(lambda w: softmax_loss(w.reshape(4, 4), standardized, targets), np.zeros(16))
+    assert solution.success and solution.value == pytest.approx(expected.fun, rel=1e-6)
+
+
+def test_a_triangle_does_not_stay_thousands_of_widths_from_the_data(x64):
+    years = np.linspace(2000, 2160, 120)
+    y = 5 + 50 * np.exp(-0.5 * ((years - 2064) / 12) ** 2) + np.random.default_rng(0).normal(size=120)
+
+    def loss(p):
+        return jnp.sum((p[0] * jnp.maximum(0, 1 - jnp.abs(years - p[1]) / p[2]) + p[3] - y) ** 2)
+
+    solution = fl.minimize(loss, np.array([1.0, 0, 1, 0]))
+    assert not solution.success or solution.value < 0.99 * len(y) * np.var(y)

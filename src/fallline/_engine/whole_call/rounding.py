@@ -4,8 +4,6 @@ It may not: where columns are collinear but for their rounding, float64 fits tho
 point shows itself by its *sensitivity*, the rise of the value when the variables move by a unit of rounding.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 
@@ -65,11 +63,17 @@ def choose_after_rounding(problem: HostProblem, wide: Answer, solve_in_float32: 
     if wide.best.edge and is_near_limit and rounding.is_feasible():
         return rounded.with_warnings(f"float32 cannot compute the loss any nearer to its limit, {run.value:.6g}")
 
-    if not (rounding.has_same_value() and rounding.is_feasible()):
-        return name_precision_if_doubtful(solve_in_float32())
-    if rounding.is_harmless():
+    is_confirmed = rounding.has_same_value() and rounding.is_feasible()
+    if is_confirmed and rounding.is_harmless():
         return _recognize_lower_bound(rounding.problem, rounded)
-    return _choose_for_sensitive_point(rounding, rounded, name_precision_if_doubtful(solve_in_float32()))
+    narrow = name_precision_if_doubtful(solve_in_float32())
+
+    # Float32 stalls early on an asymptote, at a point that looks flat. A fall past 0 may come from rounded data.
+    certificate = wide.best.certificate
+    is_above_asymptote = narrow.best.is_flat_minimum and 0 < run.value < (1 - _TOLERANCE) * narrow.best.run.value
+    if is_above_asymptote and certificate and certificate.obstacle == "asymptote" and not wide.best.edge:
+        return narrow.without_success(certificate.reason)
+    return _choose_for_sensitive_point(rounding, rounded, narrow) if is_confirmed else narrow
 
 
 class _Rounding:
