@@ -1,7 +1,5 @@
 """The one account of a call's work, in gradients. At the logging level INFO, each stage states its share."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import logging

@@ -1,7 +1,5 @@
 """The one budget of the stages after a descent: its restarts, its search across kinks, and its retreat from noise."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from .account import count_work

@@ -1,7 +1,5 @@
 """The default solver as one compiled loop, for use inside `jit` and `vmap`."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -7,8 +7,6 @@
 An end that the certificate does not accept is finished by Newton's method, within a budget.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A solution as a function of the data of its problem, so that derivatives pass through `minimize`."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The derivative of a solution with respect to the data of its equations, by the implicit function theorem."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import equinox as eqx

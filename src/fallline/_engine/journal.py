@@ -5,8 +5,6 @@ is deterministic. So a resumed call goes through the same sequence, and each run
 is bit for bit that of a call without a checkpoint.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import time

@@ -1,7 +1,5 @@
 """The monitor to which the default solver's algorithms report: it records each iteration and decides when to stop."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

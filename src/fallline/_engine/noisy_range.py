@@ -3,8 +3,6 @@
 The size of a negative binomial has such a range. A descent finds values there that lie below the true infimum.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Its steps cross the kinks instead of ending on them, so that a gradient exists a
 smooth piece. Bounds and constraints are exact penalties. It reaches the value of a minimum, and proves nothing.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

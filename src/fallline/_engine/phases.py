@@ -1,7 +1,5 @@
 """What the phases of one run remember. Each restart point stores these fields under their names, which must stay."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ The problem chooses; `checkpoint=`, `record=` and the entry point do not.
 `docs/reference/default_solver.md` shows this table.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import functools

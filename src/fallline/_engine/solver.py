@@ -1,7 +1,5 @@
 """The default solver from one initial point: run the plan's algorithm, certify its end, and leave saddles."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """`Budget`: what a certificate may spend on curvature. It is counted and never timed, so that all processes agree."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from typing import NamedTuple

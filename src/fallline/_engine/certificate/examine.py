@@ -1,7 +1,5 @@
 """Certify a point by a factorization or by the spectrum of its Hessian. `on_face` is the finding on the active set."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from typing import NamedTuple

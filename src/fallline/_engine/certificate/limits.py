@@ -1,7 +1,5 @@
 """`CertificateLimits`: the tolerances and budgets of a certificate."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Callable, Generator

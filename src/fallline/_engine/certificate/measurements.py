@@ -1,7 +1,5 @@
 """`Measurements`: the bounds, errors and witnesses that a source of curvature returns. They hold no verdict."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from typing import Literal, NamedTuple

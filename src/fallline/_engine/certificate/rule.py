@@ -12,8 +12,6 @@ Whether the face suffices is for `kkt/` to show. The thresholds are functions of
 and compiled code apply the same ones.
 """
 
-from __future__ import annotations
-
 import abc
 import enum
 

@@ -1,7 +1,5 @@
 """The one place where the findings on a point become a verdict, and its measurements a `Certificate`."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import NamedTuple
 

@@ -13,8 +13,6 @@ If progress is poor, or no penalty suffices, the interior-point method takes ove
 Source: Birgin and Martínez, *Practical Augmented Lagrangian Methods for Constrained Optimization* (2014), chapter 4.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 import numpy as np

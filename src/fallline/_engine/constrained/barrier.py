@@ -24,8 +24,6 @@ run ends by the decrease that a step promises, which has no units. The restorati
 Every step preserves linear constraints, so with these the run may start far away, and ends by extrapolating to μ = 0.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The end of a run of the barrier method: find the active bounds, and move the point onto them."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ..problem.active_set import variable_sizes_of

@@ -1,7 +1,5 @@
 """Run the barrier method of `barrier.py` to the end: choose its start, restart it where that helps, and polish."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ..loop import IterationMonitor

@@ -1,7 +1,5 @@
 """A costly branch that stays cheap under `vmap`, where `jax.lax.cond` computes it for every member of the batch."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Sequence

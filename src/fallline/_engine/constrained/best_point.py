@@ -3,8 +3,6 @@
 Violations are measured as distances, so the units of a constraint do not matter. Nothing here forms a Jacobian.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

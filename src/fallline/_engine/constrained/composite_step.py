@@ -1,7 +1,5 @@
 """The trust-region subproblem with linearized equations: Newton's step, or else Byrd and Omojokun's."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

@@ -1,7 +1,5 @@
 """The state of a retired solver for equality constraints, which stored solutions hold."""
 
-from __future__ import annotations
-
 from jaxtyping import Array, Bool, Float, Int
 
 from ...constrained.exact_augmented_lagrangian import AugmentedLagrangianState

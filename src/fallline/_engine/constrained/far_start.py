@@ -5,8 +5,6 @@ part of a long way. Solvers of linear programs therefore project the point onto 
 bounds by a comparable distance (Mehrotra, SIAM J. Optim. 2, 1992).
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from ..problem.problem import HostProblem

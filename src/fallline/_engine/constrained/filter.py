@@ -1,7 +1,5 @@
 """The filter of Wächter and Biegler's line search: a step must lower the violation or the barrier function."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -23,8 +23,6 @@ SIAM J. Optim. 9 (1999); A. Wächter and L. T. Biegler, *On the Implementation o
 Algorithm for Large-Scale Nonlinear Programming*, Math. Program. 106 (2006), for the bound multipliers.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any, ClassVar
 

@@ -1,7 +1,5 @@
 """The trust-region interior-point method, driven from the host one compiled step at a time."""
 
-from __future__ import annotations
-
 import functools
 
 import jax

@@ -1,7 +1,5 @@
 """The iterate of the interior-point method in `interior_point.py`, and the sizes by which it is measured."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax.numpy as jnp

@@ -1,7 +1,5 @@
 """One step of the interior-point method for a fixed barrier: its model, its merit function and its acceptance."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax.numpy as jnp

@@ -4,8 +4,6 @@ The other entries are some of the user's variables, as in the simplex method. Th
 axes are the multipliers, and the other axes are tangents. Errors are bounded entry by entry, so units do not matter.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from typing import cast

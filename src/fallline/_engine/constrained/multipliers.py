@@ -1,7 +1,5 @@
 """Lagrange multipliers at a point that comes without them, as in `certify`, and bounds on their errors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The Newton system of the barrier method, dense or sparse, and the shift that gives it the inertia of a minimum."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 The tests of an end without constraints apply to it, since each lower value belongs to a feasible point.
 """
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, PyTree

@@ -1,7 +1,5 @@
 """The restoration phase of the barrier method, which lowers only the violation, by Levenberg–Marquardt steps."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 

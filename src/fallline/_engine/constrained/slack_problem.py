@@ -1,7 +1,5 @@
 """A constrained problem for the barrier method: min f with h(v) = 0 and bounds, in scaled variables v = (x, slacks)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A `HostProblem` in the forms that the search and the proof take: values at many points, and interval bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import jax

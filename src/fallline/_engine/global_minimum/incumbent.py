@@ -1,7 +1,5 @@
 """The lowest feasible point so far, and the local minima that the default solver has met on the way."""
 
-from __future__ import annotations
-
 import time
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The end of a global run: its status, and the verdict that a complete proof gives."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import numpy as np

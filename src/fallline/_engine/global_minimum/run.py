@@ -1,7 +1,5 @@
 """Global minimization: a search, local runs, and branch and bound take turns until the minimum is proved."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

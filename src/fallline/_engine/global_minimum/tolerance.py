@@ -4,8 +4,6 @@ All of its scales are measured around the best point, by steps relative to each 
 objective's unit, and independent of the variables' units and of large values elsewhere in the box.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -4,8 +4,6 @@ Constraints get the augmented Lagrangian. A barrier method cannot start from the
 search fails in narrow relaxations.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

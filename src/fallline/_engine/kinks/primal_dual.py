@@ -5,8 +5,6 @@ its gap leaves that zone, and finds such kinks again one step at a time. With a 
 outside the zone keeps the curvature of the secant from d to s. It vanishes as d reaches s.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from ...core.tracing._slope_sets import SubgradientSet

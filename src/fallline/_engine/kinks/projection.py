@@ -1,7 +1,5 @@
 """The last step of the method of multipliers: onto the kinks that hold the point, so that zeros are exact."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

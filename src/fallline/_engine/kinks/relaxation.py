@@ -1,7 +1,5 @@
 """`Relaxation`: a problem with kinks such as |z|, smoothed for given slopes and penalties. z is a kink's gap."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools

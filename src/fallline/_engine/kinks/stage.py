@@ -1,7 +1,5 @@
 """`SmoothingStage`: the state of the method of multipliers for kinks such as |z|, between two smoothed problems."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The linear equations for the subgradients and multipliers with which the Lagrangian's gradient vanishes on kinks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`SearchBudget`: how many gradients the descents of a search may take, so that N starts cost about N descents."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

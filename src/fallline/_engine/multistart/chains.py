@@ -1,7 +1,5 @@
 """Chains of moves. Each keeps its lowest minimum, the *leader*, until many moves in a row have failed to beat it."""
 
-from __future__ import annotations
-
 import enum
 import itertools
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The tests are few and on numbers. A wrong answer costs only time, since the loss itself judges every move.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 from collections.abc import Iterator, Sequence

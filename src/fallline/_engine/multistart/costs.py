@@ -3,8 +3,6 @@
 All work is counted in array entries of the loss, for each of which a gradient takes about 4 ns.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ...core.running._job import current_team

@@ -3,8 +3,6 @@
 The end of a descent depends only on the problem and on its `Trial`, so any thread or process may make it.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 from collections import Counter

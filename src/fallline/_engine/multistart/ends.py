@@ -1,7 +1,5 @@
 """`End`: where a descent of the search has stopped, and whether that point may be taken for a minimum."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """`Findings`: the lowest ends of a search so far, and the counts from which its result says how far to trust it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The lowest ends of a search are finished by the default solver, and certified. The *losers* share a small budget."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import numpy as np

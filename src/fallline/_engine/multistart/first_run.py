@@ -1,7 +1,5 @@
 """`FirstRun`: the run of a call without `starts`, with which a search begins. It is completed only if that may pay."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ...core.results.status import Ending

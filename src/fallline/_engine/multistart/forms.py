@@ -1,7 +1,5 @@
 """`ProblemForms`: the problem of a search as its descents see it: as it is, without a Jacobian, or on a sample."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """`GivenStarts`: the descents from the initial points that the user has given."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ Source: Wales and Doye, "Global optimization by basin-hopping and the lowest ene
 containing up to 110 atoms", Journal of Physical Chemistry A 101 (1997).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -9,8 +9,6 @@ Source: Byrd, Nocedal and Schnabel, "Representations of quasi-Newton matrices an
 Mathematical Programming 63 (1994).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

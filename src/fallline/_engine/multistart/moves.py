@@ -1,7 +1,5 @@
 """The random points from which the search descends: the start of a chain, and a neighbor of its minimum."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -5,8 +5,6 @@ descend from them ahead of time, and the search reads the outcomes in order. Onc
 minimum does, the rest of the round is dropped. So the search takes the same path with any number of workers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -4,8 +4,6 @@ Where all components are equal, the variables that play the same *role* in them 
 of a role then moves, the derivatives in its own component change differently from those in the other components.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

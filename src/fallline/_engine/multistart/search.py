@@ -3,8 +3,6 @@
 One of its steps is the work of one start, and its iterate is the best end so far. It can resume after each descent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """A whole call with `starts`: the plain run, the search, and the certificates of the lowest ends."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Initial points as flat rows: those that the user has given, and wide random draws."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import jax

@@ -1,7 +1,5 @@
 """What a thread or another process does for a search: it takes the caller's problem, and descends."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -6,8 +6,6 @@ has rows, then H − σ + AᵀA/δ is positive definite, and so is H − σ alon
 each other (Nocedal and Wright, *Numerical Optimization*, 2nd ed., section 19.3).
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 

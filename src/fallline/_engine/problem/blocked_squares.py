@@ -4,8 +4,6 @@ The Jacobian of a million points does not fit into the processor's cache, and al
 it. The normal equations need only sums. Where they would lose too many digits, the whole Jacobian is used after all.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Bounds of coordinates as vectors for the whole point."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

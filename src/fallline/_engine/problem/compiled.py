@@ -1,7 +1,5 @@
 """`Compiled`: a JAX function with dense or sparse derivatives, in whichever mode of differentiation it has."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import math

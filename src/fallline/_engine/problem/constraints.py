@@ -1,7 +1,5 @@
 """Constraints as functions of a NumPy vector. Sparse matrices stay sparse."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

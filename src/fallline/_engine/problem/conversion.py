@@ -1,7 +1,5 @@
 """The arguments of `minimize` as a `HostProblem`: functions that JAX can trace are compiled, others get differences."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

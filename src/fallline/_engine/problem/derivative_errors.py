@@ -1,7 +1,5 @@
 """Bounds on the errors of a problem's derivatives, entry by entry: of rounding their terms, and of differences."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ..rounding import POINT_ERROR_IN_EPSILONS

@@ -1,7 +1,5 @@
 """`Numerical`: a NumPy function with all its derivatives. This module adds the second ones, within the bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

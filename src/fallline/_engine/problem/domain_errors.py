@@ -4,8 +4,6 @@ The solver treats such a point as one with the value NaN, and steps back. Any ot
 the solver is only probing around a point at which it has already ended.
 """
 
-from __future__ import annotations
-
 import contextvars
 import dataclasses
 import dis

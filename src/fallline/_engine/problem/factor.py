@@ -1,7 +1,5 @@
 """Symmetric factorizations, dense or sparse, with their inertia and a measurement of their error."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any

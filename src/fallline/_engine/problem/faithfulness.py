@@ -1,7 +1,5 @@
 """Whether the traced form of a function may stand for it. If not, it is called on numbers, with finite differences."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`FeasibleMoves`: the straight moves from a point that violate its constraints no further."""
 
-from __future__ import annotations
-
 import functools
 
 import numpy as np

@@ -7,8 +7,6 @@ but not in a chain or a plane mesh. Behind a hub, or the root of a tree, they ar
 So a second search must find wide levels without the vertices of the first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`FirstDifferences`: a Jacobian by the scheme of `core.objectives._differences`, within the bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

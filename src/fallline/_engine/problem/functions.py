@@ -3,8 +3,6 @@
 An objective, the residuals of a fit and a block of constraints are all such functions.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 

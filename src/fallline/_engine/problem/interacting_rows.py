@@ -3,8 +3,6 @@
 Rows *interact* if the loss of one depends on others, as in a choice model or under batch normalization.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`LeastNormSolver`: least-squares solutions of least norm, for one matrix of any rank and many right-hand sides."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from .factor import Factor

@@ -1,7 +1,5 @@
 """`Linearization`: the values and first derivatives of a problem at one point."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -4,8 +4,6 @@ A product by forward over reverse mode evaluates the function and its gradient a
 intermediate arrays instead, so that a product has no exponential or logarithm left to evaluate.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 SciPy is imported only where a matrix is sparse or large: a small fit does not wait for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`NumPyFunction`: the calls of a function that is not traced, and what becomes of its exceptions."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 

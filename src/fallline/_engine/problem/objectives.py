@@ -1,7 +1,5 @@
 """The objectives of the NumPy solvers: a scalar function, or a sum of squares with its Gauss–Newton model."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

@@ -4,8 +4,6 @@ No program of all rows exists, so neither sparsity nor kinks can be read from on
 only values, gradients and products with the Hessian. One pass gives the products with many vectors.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable, Hashable, Iterator

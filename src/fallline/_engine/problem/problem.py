@@ -1,7 +1,5 @@
 """`HostProblem`: an objective with its bounds and constraints, as functions of one NumPy vector."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import math

@@ -1,7 +1,5 @@
 """The compiled derivatives of a JAX function. Problems of the same program share them, also between threads."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable, Hashable

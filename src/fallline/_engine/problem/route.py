@@ -1,7 +1,5 @@
 """`Route`: how a call of the default solver proceeds, and what its derivatives cost. It is decided once."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import NamedTuple
 

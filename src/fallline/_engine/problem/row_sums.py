@@ -4,8 +4,6 @@ A block stays in the processor's cache, so a pass is faster than one program for
 with their number. The rows are shuffled once, so that the first blocks are a random sample.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A detected pattern can lack entries. So `VerifiedColoring` compares each matrix with one more exact product.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

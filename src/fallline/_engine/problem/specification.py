@@ -1,7 +1,5 @@
 """The arguments of `minimize` and `certify` as a `HostProblem`, in float64 where the point has that precision."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Whether a function's own `except` catches the error of a tracer, so that its trace is that of the handler."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from types import FrameType

@@ -1,7 +1,5 @@
 """`TorchConstraint`: a constraint that gets the module or the tensors, as the loss does, and autograd."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import jax

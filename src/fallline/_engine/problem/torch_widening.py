@@ -6,8 +6,6 @@ What the loss itself computes in float64 is *native*, and is never rounded. The 
 so that it takes the same branches, and files what it keeps under the same keys.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

@@ -1,7 +1,5 @@
 """A problem in float32, stated once more in float64. What it hands to the user keeps the user's precision."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 

@@ -5,8 +5,6 @@
 Numbers in parentheses are those of Nocedal and Wright, *Numerical Optimization*, 2nd ed. (2006).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The trust-region step for many variables, from products with the Hessian, for NumPy's arrays or JAX's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -4,8 +4,6 @@ A cheap problem runs in float64 from its start, since a second compilation would
 one descends in float32 first. So does a neural network, which in float64 may go on gaining a little for ever.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Solve a problem in shuffled blocks of rows, and go on without them if they turn out to change its objective."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The default solver from the user's arguments to its answer, with one journal of checkpoints for all its runs."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 

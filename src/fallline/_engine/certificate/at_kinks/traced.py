@@ -1,7 +1,5 @@
 """The traced problem in the variables of a face. Kinks are located in its program, which only JAX has."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The measurements for the verdict rule, from factorizations of the Hessian of a quadratic model."""
 
-from __future__ import annotations
-
 import functools
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The inertia of the shifted KKT matrix bounds the curvature along the active cons
 point must then rise as the model says, which wrong derivatives and kinks do not.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from ...problem.active_set import ActiveSetModel

@@ -5,8 +5,6 @@ The model's coordinates are scaled, so its own curvatures do not serve. These fu
 a bound on that eigenvalue, and `largest` is the norm of the Hessian.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from ...problem.active_set import ActiveSetModel, max_absolute_row_sum

@@ -1,7 +1,5 @@
 """Values around the point of a factorized model: do they rise as it predicts, and is a feasible point lower?"""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ...problem.active_set import ActiveSetModel, variable_sizes_of

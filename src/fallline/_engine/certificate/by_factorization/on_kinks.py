@@ -1,7 +1,5 @@
 """Measure a point on convex kinks, such as |z| at 0, by factorizations of the smooth problem along them."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 

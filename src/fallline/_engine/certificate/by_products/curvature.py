@@ -1,7 +1,5 @@
 """Confirm the verdict of a Hessian's spectrum by values: along negative curvature, and around a minimum."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 

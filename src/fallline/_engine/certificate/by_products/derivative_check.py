@@ -1,7 +1,5 @@
 """Does the Hessian describe the function? Its product with a random direction is compared with differences."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from .examination import Examination, draw_unit_vector

@@ -1,7 +1,5 @@
 """Test a point by the spectrum of its Hessian in the scaled variables x / `units`, with some directions deflated."""
 
-from __future__ import annotations
-
 import functools
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`Examination`: the tests' state at a point. Its `face` is the objective in the scaled free variables x / `units`."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from typing import TYPE_CHECKING, NamedTuple

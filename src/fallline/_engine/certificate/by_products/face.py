@@ -1,7 +1,5 @@
 """`Face`: the objective around a point, as a function of the variables that no bound holds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -15,8 +15,6 @@ Source: van Dorsselaer, Hochstenbach and van der Vorst, *Computing probabilistic
 symmetric matrices with the Lanczos method*, SIAM J. Matrix Anal. Appl. 22 (2001).
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Networks are rarely trained to a stationary point. One gradient and a few values
 vectors. Only where they do not is the Hessian needed.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext

@@ -4,8 +4,6 @@ The general tests hold dozens of vectors, in JAX and in float64. These leave out
 is "second-order stationary", which is also the most that can be said of a network with flat directions.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

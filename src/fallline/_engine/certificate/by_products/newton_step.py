@@ -5,8 +5,6 @@ the way: if h = ‖H^(−1/2) (H(x + d) − H(x)) H^(−1/2)‖ is at most ¼, t
 / h times the step (Kantorovich 1948; in the coordinates H^(1/2) x, so that the units of x do not matter).
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 import numpy as np

@@ -8,8 +8,6 @@ The two signs of the curvature have different evidence:
   Otherwise it holds with a stated probability over Lanczos' random start.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 import jax

@@ -1,7 +1,5 @@
 """`Spectrum`: what is known of the Hessian's least eigenvalue, and its computation from the dense matrix."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import numpy as np

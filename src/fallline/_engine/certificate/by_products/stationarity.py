@@ -10,8 +10,6 @@ the gradient could still gain. The gain is negligible if one of these holds:
 - **Rounding:** it is within the measured rounding error of the value, or is lost by rounding the point.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 from collections.abc import Callable

@@ -5,8 +5,6 @@ center. The objective there is a function of u alone, whose minima are those of 
 that of the Lagrangian, and its Hessian is ZᵀHZ for the Lagrangian's Hessian H and the tangent map Z.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from ...constrained.multipliers import estimate_multipliers, fit_multipliers

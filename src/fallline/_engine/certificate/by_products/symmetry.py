@@ -1,7 +1,5 @@
 """The symmetries that the user has declared. Along them the objective is constant, and a minimum looks degenerate."""
 
-from __future__ import annotations
-
 import equinox as eqx
 import jax
 import numpy as np

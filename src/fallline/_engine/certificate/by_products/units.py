@@ -3,8 +3,6 @@
 For a positive diagonal D, the matrices H and DHD have the same inertia (Sylvester), so any units give a valid verdict.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from .face import Product

@@ -5,8 +5,6 @@ computed along rays from the point, at growing distances. If the first value tha
 minimum.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Where the function follows its derivatives in mixed directions, a few calls suff
 derivatives are no evidence, and a minimum stands only after a search over the feasible directions.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from ....core.objectives._plain_calls import TraceMismatch

@@ -1,7 +1,5 @@
 """Witnesses: a refutation at a feasible point needs a lower feasible point that is reached downhill."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ With constraints it is applied to v = (x, slacks), in which all constraints are 
 multipliers and complementarity are then part of the test of the slacks against their bounds.
 """
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 from jaxtyping import Array

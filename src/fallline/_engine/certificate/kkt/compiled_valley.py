@@ -1,7 +1,5 @@
 """Tell a symmetry from a valley along which variables run away, inside `jit` and `vmap`."""
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 from jaxtyping import Array

@@ -1,7 +1,5 @@
 """The KKT conditions. A *face* is a guessed active set, and a *witness* a feasible lower point reached downhill."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import numpy as np

@@ -4,8 +4,6 @@ They need no constraint qualification: if ∇f = Σ λᵢ∇zᵢ with λ ≥ 0, 
 feasible directions without slope, the point is a strict minimum. Where λ is not unique, any one will do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """`CriticalCone`: the feasible directions from a stationary point along which the value has no proved slope."""
 
-from __future__ import annotations
-
 import functools
 
 import numpy as np

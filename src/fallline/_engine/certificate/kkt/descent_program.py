@@ -6,8 +6,6 @@ The term eᵀ|d| cancels the slopes that are known to be negligible. All constra
 threshold has to decide which of them are active.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """`Feasibility`: the one measure of violated constraints in a certificate, and its description in words."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ....core.objectives.constrained import describe_dependent_constraints

@@ -12,8 +12,6 @@ only make it fail. With the Lagrangian L = f + λᵀc, the conditions are:
 Each inequality compares two quantities of the same unit. None takes a norm over variables of different units.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -4,8 +4,6 @@ The measurements on a face cover that cone if all limits that the face holds are
 tested on the cone itself, and a large one on the subspace that the binding limits leave free.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from ...constrained.multipliers import bound_multiplier_errors

@@ -1,7 +1,5 @@
 """The decrease that may be left beside a minimum of value 0, where no decrease is small relative to the value."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ...problem.linearization import Linearization
