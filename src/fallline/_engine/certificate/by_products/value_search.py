@@ -65,6 +65,10 @@ def find_lower_point_nearby(
         measured_noise = _NOISE_MARGIN * float(np.quantile(nearest_changes, _NOISE_QUANTILE, method="lower"))
     noise = max(known_gain + _bound_rounding_error(examination), measured_noise)
 
+    # Far along a symmetry, large terms cancel. Their rounding errors grow with the distance, as a slope does.
+    term_slope = np.sqrt(np.nan_to_num(examination.hessian_norm) * abs(examination.value))
+    noise_slope = _SCATTER_MARGIN * examination.machine_epsilon * term_slope
+
     descents = []
     for ray in rays:
         # Skip the distances t at which the change ½ · curvature · t² is below the noise.
@@ -72,7 +76,7 @@ def find_lower_point_nearby(
         first_distance = np.fmin(measurable_distance, _MAX_FIRST_DISTANCE * examination.point_scale)
         searched_distances = distances[distances >= first_distance]
         downhill_slope = max(-float(ray.direction @ np.nan_to_num(examination.gradient)), 0)
-        if _falls_first(ray, searched_distances, noise, downhill_slope):
+        if _falls_first(ray, searched_distances, noise, downhill_slope + noise_slope):
             distance = float(max(searched_distances, key=ray.decrease_at))
             descents.append(DescentStep(ray.direction, distance, ray.decrease_at(distance)))
     return max(descents, key=lambda descent: descent.decrease, default=None)
