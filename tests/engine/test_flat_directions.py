@@ -1094,3 +1094,48 @@ def test_a_triangle_does_not_stay_thousands_of_widths_from_the_data(x64):
 
     solution = fl.minimize(loss, np.array([1.0, 0, 1, 0]))
     assert not solution.success or solution.value < 0.99 * len(y) * np.var(y)
+
+
+DAYS = np.arange(-14.0, 15)
+NOISE = np.random.default_rng(402).normal(size=29)
+
+
+@pytest.mark.parametrize(
+    ("times", "degree", "level"),
+    [(1.6e12 + 1e3 * DAYS, 1, 3e8), (2.46e6 + DAYS, 2, 800.0), (1.6e9 + 86400 * DAYS, 2, 3e8)],
+    ids=["milliseconds", "Julian days", "seconds"],
+)
+def test_a_numpy_polynomial_of_timestamps_does_not_succeed_without_its_faintest_term(x64, times, degree, level):
+    y = level + 40 * (DAYS + NOISE + 0.1 * (degree - 1) * DAYS**2)
+    _, (least,), *_ = np.polyfit(DAYS, y - level, degree, full=True)
+    solution = fl.minimize(lambda p: float(np.sum((np.polyval(p, times) - y) ** 2)), np.zeros(degree + 1))
+    assert not solution.success or solution.value == pytest.approx(least, rel=1e-3)
+
+
+def test_a_time_constant_does_not_run_away_beside_an_offset_that_has_grown_more(x64):
+    times = DAYS + 15
+    y = 3e8 + 40 * (30 * np.exp(-times / 7) + NOISE)
+    start = np.array([1.0, 10, 0])
+    solution = fl.minimize(lambda p: float(np.sum((p[0] * np.exp(-times / p[1]) + p[2] - y) ** 2)), start)
+    assert not solution.success or solution.value <= 40**2 * NOISE @ NOISE
+
+
+@pytest.mark.parametrize(("level", "slope"), [(8e5, 900), (3e8, 40)])
+def test_a_sigmoid_that_has_become_a_line_is_no_success_beside_a_large_offset(x64, level, slope):
+    powers, _ = np.linalg.qr(np.vander(DAYS, 4))
+    y = level + slope * (DAYS + NOISE - powers @ (NOISE @ powers))
+    start = np.array([1, 0.1, 0])
+    assert not fl.minimize(lambda p: float(np.sum((p[0] * np.tanh(p[1] * DAYS) + p[2] - y) ** 2)), start).success
+
+
+@pytest.mark.parametrize(("num_classes", "seed"), [(5, 32), (4, 36)])
+def test_a_softmax_on_raw_columns_does_not_end_far_along_its_symmetry(x64, num_classes, seed):
+    rng = np.random.default_rng(seed)
+    z = rng.normal(size=(180, 3))
+    logits = z @ (0.6 * rng.normal(size=(3, num_classes)))
+    targets = np.eye(num_classes)[np.argmax(logits + rng.gumbel(size=logits.shape), axis=1)]
+    prices, flags = np.round(3e5 * np.exp(0.4 * z[:, 1])), rng.random(180) < 0.15
+    rows = np.column_stack([1.65e9 + 2e7 * z[:, 0], prices, 45 + 12 * z[:, 2], flags, np.ones(180)])
+    solution = fl.minimize(softmax_loss, np.zeros((5, num_classes)), args=(rows, targets))
+    assert solution.success
+    assert softmax_loss(solution.x.astype(np.float32), rows, targets) == pytest.approx(solution.value, rel=1e-4)

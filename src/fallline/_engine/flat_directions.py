@@ -32,6 +32,7 @@ __all__ = [
     "is_exact_fit",
     "is_still_in_valley",
     "join_names",
+    "measure_noise",
     "search_behind_edge",
 ]
 
@@ -50,10 +51,12 @@ COPY_FRACTION = 0.999  # of the way to that counterpart; two equal components ar
 MIN_TERM_GAIN = 0.01  # relative; a spare term gains less than this by fitting the noise
 MIN_GROWTH = 1e3  # since the start; a valley that falls as 1/x looks level only after far more
 MIN_FLOAT32_GROWTH = 10  # In float32, such a valley has a singular Hessian after little more.
-_NOISE_SCALES = 1 + 1e-3 * np.arange(-6, 7)  # Nearer points would round e⁻ˣ alike for a tiny x.
+_NOISE_STEPS = 1e-3 * np.arange(-6, 7)  # relative; nearer points would round e⁻ˣ alike for a tiny x.
 _MAX_NOISE = 0.01  # relative; a larger change over so short a move belongs to a variable with a far origin
 _MAX_FIRST_RISE = 1e3  # in negligible changes; a tenth of x has 100 times the excess on 1/x², and far more at a wall
-_MAX_VALLEY_RISE = 1e-3  # of the leader's own term Hᵢᵢxᵢ²; if the others cancel less, it lies in no narrow valley
+_MAX_VALLEY_RISE = 0.1  # of the leader's own term Hᵢᵢxᵢ²; if the others cancel less, it lies in no narrow valley
+_NARROW_FLOOR_ERROR = 10  # in negligible changes; a descent in a narrow valley stalls so far above its floor
+_MAX_LEADERS = 3  # More grown variables are weights that have grown together.
 _MAX_VALLEY_GAIN = 1e-4  # relative; a floor that looks level has about a certificate's tolerance left to gain
 
 
@@ -259,10 +262,7 @@ def _search_at_random(moves: FeasibleMoves, mask: np.ndarray, reach: float, seed
 def find_runaway_variables(
     problem: HostProblem, run: Run, flatness: Flatness, descend: Descend
 ) -> UnexplainedFlatness | None:
-    """Follow the floor of the valley: fix the variable that has grown most, and `descend` in the others.
-
-    On a symmetry the floor is level all the way back. On an asymptote it is level outward, and rises gradually inward.
-    """
+    """Follow the floor of the valley: fix a variable that has grown, and `descend` in the others."""
     growths = np.abs(run.x) / variable_sizes_of(run.x if run.start is None else run.start)
     if flatness.edge:
         growths[flatness.edge.is_undetermined] = 0
@@ -270,18 +270,8 @@ def find_runaway_variables(
     has_grown = growths > (MIN_FLOAT32_GROWTH if stalls_early else MIN_GROWTH)
     if not has_grown.any():
         return None
-    leader = int(np.argmax(growths))
-    tolerance = default_tolerance(problem.machine_epsilon)
-    negligible = tolerance * abs(run.value)
-
-    # Huge terms that cancel leave noise, above all if a part of the loss is computed in float32.
-    nearby = (np.where(has_grown, scale * run.x, run.x) for scale in _NOISE_SCALES)
-    moves = FeasibleMoves(problem, run.x)
-    differences = np.diff([moves.value_if_feasible(x) for x in nearby], 6)
-    noise = np.sqrt(np.mean(differences**2) / math.comb(12, 6))  # the standard deviation, after Moré and Wild
-    negligible += 4 * noise if noise < _MAX_NOISE * abs(run.value) else 0
-
     reason = f"the loss levels off as {join_names(problem, has_grown)} run away: bound them, or start elsewhere"
+    tolerance = default_tolerance(problem.machine_epsilon)
     terms = 0 * run.x if flatness.curvatures is None else np.nan_to_num(flatness.curvatures * run.x**2, posinf=0)
 
     # Terms that exceed the data by all digits cancel, and their noise hides the slope of the floor.
@@ -292,31 +282,59 @@ def find_runaway_variables(
         if is_lower and problem.infeasibility(from_zeros.x) <= tolerance:
             return UnexplainedFlatness(reason, "asymptote", [zeros])
 
-    # A jump that rises steeply may have left a narrow valley, so a walk repeats it.
-    profile = Profile(problem, run, leader, has_grown, descend)
-    max_valley_rise, max_gradual_rise = _MAX_VALLEY_RISE * terms[leader], _MAX_FIRST_RISE * negligible
+    # Smaller terms leave noise too, above all if a part of the loss is computed in float32. A move that leaves the
+    # valley may change the value so fast that it passes for noise.
+    moves = FeasibleMoves(problem, run.x)
+    noise = np.fmin(measure_noise(moves, has_grown * run.x), measure_noise(moves, run.x))
+    negligible = tolerance * abs(run.value) + (4 * noise if noise < _MAX_NOISE * abs(run.value) else 0)
+
+    # The variable that has grown most may be an offset that the data determine.
+    num_grown = np.count_nonzero(has_grown)
+    for leader in np.argsort(-growths)[: num_grown if num_grown <= _MAX_LEADERS else 1]:
+        profile = Profile(problem, run, leader, has_grown, flatness.hessian, descend)
+        restart = _search_profile(profile, int(np.log10(growths[leader])), negligible, terms[leader])
+        if restart is not None:
+            return UnexplainedFlatness(reason, "asymptote", [restart])
+    return None
+
+
+def measure_noise(moves: FeasibleMoves, direction: np.ndarray) -> float:
+    """Return the standard deviation of the value's errors along a direction, after Moré and Wild."""
+    differences = np.diff([moves.value_if_feasible(moves.x + step * direction) for step in _NOISE_STEPS], 6)
+    return float(np.sqrt(np.mean(differences**2) / math.comb(12, 6)))
+
+
+def _search_profile(profile: Profile, decades: int, negligible: float, leader_term: float) -> np.ndarray | None:
+    """Return a start for a new descent if the floor is lower elsewhere, or is that of an asymptote.
+
+    On a symmetry the floor is level all the way back. On an asymptote it is level outward, and rises gradually inward.
+    """
+    max_valley_rise, max_gradual_rise = _MAX_VALLEY_RISE * leader_term, _MAX_FIRST_RISE * negligible
     end = inner = profile.floors[0]
-    for _ in range(int(np.log10(growths.max()))):
-        if abs(inner.rise) <= negligible:
+    max_level_rise, max_trusted_rise = negligible, max_gradual_rise
+    for _ in range(decades):
+        if -negligible <= inner.rise <= max_level_rise:
             origin, inner = inner, profile.jump(inner, 0.1)
-            inner = profile.walk(origin, 0.1, negligible) if max_gradual_rise < inner.rise < max_valley_rise else inner
+            if max_trusted_rise < inner.rise < max_valley_rise:  # The jump may have left a narrow valley.
+                max_level_rise = max_trusted_rise = _NARROW_FLOOR_ERROR * negligible
+                inner = profile.walk(origin, 0.1, max_level_rise)
     rise = inner.rise
-    outward_rise = profile.jump(end, 2.0).rise if rise > negligible else np.nan
+    outward_rise = profile.jump(end, 2.0).rise if rise > max_level_rise else np.nan
     if is_narrow := rise < max_valley_rise and outward_rise > negligible:
         outward_rise = profile.walk(end, 2.0, negligible).rise
-    rises_gradually = negligible < rise <= max_gradual_rise
-    falls_outward = outward_rise <= (negligible if rises_gradually else -negligible)
+    falls_outward = outward_rise <= (negligible if rise <= max_gradual_rise else -negligible)
 
     # A descent stalls in noise some way above the floor, so a slight rise outward proves no minimum.
-    is_noisy = negligible > (_MAX_VALLEY_GAIN + tolerance) * abs(run.value)
-    falls_outward |= is_noisy and outward_rise <= rise <= _MAX_NOISE * abs(run.value)
+    size = abs(profile.run.value)
+    is_noisy = negligible > (_MAX_VALLEY_GAIN + default_tolerance(profile.problem.machine_epsilon)) * size
+    falls_outward |= is_noisy and outward_rise <= rise <= _MAX_NOISE * size
     if falls_outward:  # A floor that falls as 1/x goes on falling beyond infinity, where the signs are reversed.
-        return UnexplainedFlatness(reason, "asymptote", [np.where(has_grown, -inner.x, inner.x)])
+        return np.where(profile.has_grown, -inner.x, inner.x)
 
     if is_narrow:
         profile.refine_minimum()
     lowest = min(profile.floors, key=lambda floor: floor.rise)
-    return UnexplainedFlatness(reason, "asymptote", [lowest.x]) if lowest.rise < -negligible else None
+    return lowest.x if lowest.rise < -negligible else None
 
 
 @np.errstate(all="ignore")  # A run without a minimum ends near overflow.

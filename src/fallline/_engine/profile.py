@@ -1,6 +1,7 @@
 """The profile of a valley: the lowest value for each value of one variable, the *leader*."""
 
-from collections.abc import Callable
+import dataclasses
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -25,14 +26,20 @@ class Floor(NamedTuple):
     rise: float
 
 
+@dataclasses.dataclass
 class Profile:
-    """The `floors` found so far around the end of a `run`. The variables of `has_grown` move with the `leader`."""
+    """The `floors` found so far around the end of a `run`, where the objective has this `hessian` if that is known."""
 
-    def __init__(self, problem: HostProblem, run: Run, leader: int, has_grown: np.ndarray, descend: Descend):
-        self.problem, self.run, self.descend = problem, run, descend
-        self.is_leader = np.arange(len(run.x)) == leader
-        self.has_grown = has_grown
-        self.floors = [Floor(1.0, run.x, 0.0)]
+    problem: HostProblem
+    run: Run
+    leader: int
+    has_grown: np.ndarray
+    hessian: np.ndarray | None
+    descend: Descend
+
+    def __post_init__(self) -> None:
+        self.is_leader = np.arange(len(self.run.x)) == self.leader
+        self.floors = [Floor(1.0, self.run.x, 0.0)]
 
     def jump(self, origin: Floor, factor: float) -> Floor:
         """Return the floor at `factor` times the leader of `origin`, by one descent. It may end in another valley."""
@@ -40,11 +47,25 @@ class Profile:
 
     def walk(self, origin: Floor, factor: float, max_rise: float) -> Floor:
         """Return that floor by continuation with a secant predictor, or the first one that exceeds `max_rise`."""
-        previous, floor = origin, self.jump(origin, factor ** _WALK_FRACTIONS[0])
+        first_factor = factor ** _WALK_FRACTIONS[0]
+        starts = (origin.x + (first_factor - 1) * tangent for tangent in self._guess_tangents(origin.x))
+        start = min(map(self.problem.clip_to_bounds, starts), key=self.problem.objective.value)
+        previous, floor = origin, self._descend_from(start, origin.factor * first_factor)
         for fraction in _WALK_FRACTIONS[1:]:
             if floor.rise <= max_rise:
                 previous, floor = floor, self._follow_secant(previous, floor, origin.factor * factor**fraction)
         return floor
+
+    def _guess_tangents(self, x: np.ndarray) -> Iterator[np.ndarray]:
+        """Yield moves along the floor that double the leader: a scaling, and the one that the Hessian predicts."""
+        yield self.has_grown * x
+        if self.hessian is not None:
+            follows = ~self.is_leader & (self.hessian.diagonal() > 0)
+            units = self.hessian.diagonal()[follows] ** -0.5
+            block = units[:, None] * self.hessian[np.ix_(follows, follows)] * units
+            rates = self.is_leader.astype(float)
+            rates[follows] = -units * np.linalg.lstsq(block, units * self.hessian[follows, self.leader])[0]
+            yield x[self.leader] * rates
 
     def refine_minimum(self) -> None:
         """Add the floor at the vertex of the parabola through the run's end and the nearest floors."""

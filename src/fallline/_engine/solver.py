@@ -26,6 +26,7 @@ from .constrained.augmented_lagrangian import descend_under_constraints
 from .constrained.barrier_host import barrier_on_host
 from .constrained.interior_point_host import interior_point_on_host
 from .costly_hessian import can_finish_by_newton, descend_by_quasi_newton, finish_by_newton
+from .faint_slopes import find_faint_slope
 from .flat_directions import (
     MIN_TERM_GAIN,
     UnexplainedFlatness,
@@ -347,8 +348,13 @@ class DefaultSolver:
         def descend(restricted: HostProblem, x: np.ndarray) -> Run:
             return dataclasses.replace(self, problem=restricted).run_algorithm(x, _FLOOR_STEPS, run, is_tentative=True)
 
-        dormant = find_dormant_variables(problem, run, flatness) or find_descent_behind_hinge(problem, run, flatness)
-        return dormant or find_runaway_variables(problem, run, flatness, descend) or probe_units().finding
+        return (
+            find_dormant_variables(problem, run, flatness)
+            or find_descent_behind_hinge(problem, run, flatness)
+            or find_faint_slope(problem, run, flatness.hessian)
+            or find_runaway_variables(problem, run, flatness, descend)
+            or probe_units().finding
+        )
 
     def _restart_as_aimed(self, run: Run, unexplained: UnexplainedFlatness | None, min_gain: float) -> Run | None:
         """Return an aimed restart that ends lower than a run that has converged in unexplained flatness, or None."""

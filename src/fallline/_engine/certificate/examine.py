@@ -25,6 +25,7 @@ from .by_products.symmetry import call_declared_symmetry
 from .by_values.asymptote import find_asymptote, report_overshoot
 from .by_values.edge import describe_edge, find_edge
 from .by_values.plateau import find_plateau
+from .by_values.valley_floor import find_dense_hessian
 from .by_values.value_check import check_by_values
 from .kkt.conditions import check_kkt_conditions
 from .limits import CertificateLimits
@@ -71,6 +72,8 @@ def certify_point(
         finding = _check_far_values(budget, measurements, finding, model)
         if isinstance(edge, Finding) and finding.shape is Shape.FLAT and finding.lower_point is None:
             finding = edge
+        if finding.shape is Shape.FLAT:
+            measurements.record_flatness(hessian=find_dense_hessian(problem, measurements, model))
 
     measurements.calls = Calls(**(problem.objective.calls - earlier_calls))
     measurements.seconds = time.perf_counter() - start_time

@@ -96,6 +96,7 @@ class Flatness(NamedTuple):
     - `curvatures`: about the magnitudes of the Hessian's diagonal; infinite for a variable that a bound holds.
     - `flat_part`: the projection of the point onto the directions without curvature.
     - `flat_direction`: a random direction without curvature.
+    - `hessian`: the Hessian, if it was formed as a dense matrix of moderate size. Held variables have zeros.
     - `edge`: the variables at the edge of their range, if the others are at a minimum.
     """
 
@@ -103,6 +104,7 @@ class Flatness(NamedTuple):
     curvatures: np.ndarray | None = None
     flat_part: np.ndarray | None = None
     flat_direction: np.ndarray | None = None
+    hessian: np.ndarray | None = None
     edge: Edge | None = None
 
 
@@ -152,9 +154,9 @@ class Measurements:
         """Whether the constraints hold within the tolerance."""
         return (self.infeasibility or 0) <= self.tolerance
 
-    def record_flatness(self, **directions: np.ndarray) -> None:
+    def record_flatness(self, **fields: np.ndarray | None) -> None:
         """Store some fields of `flatness`."""
-        self.flatness = self.flatness._replace(**directions)
+        self.flatness = self.flatness._replace(**fields)
 
     def constraint_multipliers(self, num_constraints: int) -> np.ndarray:
         """Return the multipliers of the constraints as the vector λ of the Lagrangian f + λᵀc."""

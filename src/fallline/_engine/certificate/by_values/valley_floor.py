@@ -15,7 +15,7 @@ from ...problem.matrices import dense
 from ...problem.problem import HostProblem
 from ..measurements import FreeHessian, Measurements
 
-__all__ = ["list_valley_floors"]
+__all__ = ["find_dense_hessian", "list_valley_floors"]
 
 _MAX_VARIABLES = 1000  # whose eigenvectors take a fraction of a second
 _MAX_SPLITS = 5  # each costs those eigenvectors again, without the variables that a bound has stopped
@@ -52,10 +52,8 @@ def list_valley_floors(
     Variables that a bound would stop outward do not move. Those that it stops soon inward move only in the first part.
     Other constraints rule the search out.
     """
-    if problem.constraints is not None or len(x) > _MAX_VARIABLES:
-        return
-    hessian = _find_dense_hessian(measurements, model)
-    if hessian is None or not np.isfinite(hessian).all() or not hessian.diagonal().any():
+    hessian = find_dense_hessian(problem, measurements, model)
+    if hessian is None:
         return
 
     for metric, added_nullity in _list_metrics(problem, x, value, hessian):
@@ -93,13 +91,17 @@ def _list_metrics(
         yield inner, 0
 
 
-def _find_dense_hessian(measurements: Measurements, model: ActiveSetModel | None) -> np.ndarray | None:
+def find_dense_hessian(
+    problem: HostProblem, measurements: Measurements, model: ActiveSetModel | None
+) -> np.ndarray | None:
     """Return the Hessian in the user's variables, if it was formed as a dense matrix. Held variables get zeros."""
+    if problem.constraints is not None or len(problem.lower) > _MAX_VARIABLES:
+        return None
     free = measurements.free_hessian
     if model is not None and model.whitening_basis is None and model.num_free and model.is_finite:
         matrix = model.unscaled_hessian
         free = FreeHessian(model.is_free, matrix) if isinstance(matrix, np.ndarray) else None
-    if free is None:
+    if free is None or not np.isfinite(free.matrix).all() or not free.matrix.diagonal().any():
         return None
     hessian = np.zeros((len(free.is_free), len(free.is_free)))
     hessian[np.ix_(free.is_free, free.is_free)] = free.matrix

@@ -1,0 +1,76 @@
+"""Slopes along directions whose curvature is too faint for the Hessian, as in a polynomial of timestamps.
+
+Such a direction looks like a symmetry. Only a far move shows its slope, and that move must be conjugate to all curved
+directions to more digits than the Hessian has. Values at ever larger distances supply these digits.
+"""
+
+import numpy as np
+
+from .certificate.rule import default_tolerance
+from .flat_directions import UnexplainedFlatness, measure_noise
+from .loop import Run
+from .problem.differences import Numerical
+from .problem.feasible_moves import FeasibleMoves
+from .problem.problem import HostProblem
+
+__all__ = ["find_faint_slope"]
+
+_MAX_EXACT_VARIABLES = 10  # An exact Hessian resolves so much more that only a search of a few calls pays.
+_MIN_CURVATURE = 1e-5  # in a Hessian with a unit diagonal; second differences err by no more
+_MAX_DIRECTIONS = 3  # A cubic has so many faint ones. A mixture of a symmetry and a faint direction is faint too.
+_PROBE_RISE = 1e-2  # relative; it is far above the noise, and the objective is still about quadratic
+_MAX_ROUNDING = 1e-3  # relative error of the value, from the rounding of the large terms at a far point
+_GROWTH = 30  # of a step; its rise then stays near the range in which it is quadratic
+_MOVE_FRACTIONS = (1, 1 / 4, 1 / 16, 1 / 64)  # of the way to the vertex of a parabola, which may fit poorly
+_MIN_GAIN_IN_NOISES = 10  # The best of a dozen values is up to three deviations too low, and their estimate is rough.
+_MIN_GAIN_IN_TOLERANCES = 10  # A descent may stall so far above its minimum.
+
+
+@np.errstate(all="ignore")
+def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None) -> UnexplainedFlatness | None:
+    """Minimize along the directions that look flat, each after making it conjugate to the earlier ones."""
+    if hessian is None or not (isinstance(problem.objective.function, Numerical) or len(run.x) <= _MAX_EXACT_VARIABLES):
+        return None
+    is_used = (hessian.diagonal() > 0) & (problem.lower < run.x) & (run.x < problem.upper)
+    units = hessian.diagonal()[is_used] ** -0.5
+    curvatures, axes = np.linalg.eigh(units[:, None] * hessian[np.ix_(is_used, is_used)] * units)
+
+    # A step along each of these rows raises the value by `rise`, unless the row is flat.
+    rise = _PROBE_RISE * abs(run.value)
+    rows = np.zeros((len(curvatures), len(run.x)))
+    rows[:, is_used] = (units[:, None] * axes * np.sqrt(2 * rise / np.maximum(curvatures, _MIN_CURVATURE))).T
+    curved, flat = rows[curvatures > _MIN_CURVATURE], rows[curvatures <= _MIN_CURVATURE]
+    max_steps = _MAX_ROUNDING * np.sqrt(abs(run.value) / np.abs(hessian.diagonal())) / problem.machine_epsilon
+    value_at, x, level = FeasibleMoves(problem, run.x).value_if_feasible, run.x, run.value
+
+    def measure_slopes(point: np.ndarray) -> np.ndarray:
+        return np.array([value_at(point + row) - value_at(point - row) for row in curved]) / 2
+
+    def fit_parabola(step: np.ndarray) -> tuple[float, float]:
+        above, below = value_at(x + step), value_at(x - step)
+        return (above - below) / 2, above + below - 2 * level
+
+    for step in flat[::-1][:_MAX_DIRECTIONS]:
+        while True:
+            slope, curvature = fit_parabola(step)
+            if curvature > rise:
+                step = step - (measure_slopes(x + step) - measure_slopes(x - step)) @ curved / (4 * rise)
+                slope, curvature = fit_parabola(step)
+            if not (curvature <= rise and np.all(_GROWTH * np.abs(step) < max_steps) and step.any()):
+                break
+            step = _GROWTH * step
+        if curvature > rise:
+            curved = np.vstack([curved, step * np.sqrt(2 * rise / curvature)])
+
+        move = -slope / np.fmax(curvature, abs(slope) / _GROWTH) * step
+        if np.isfinite(move).all():
+            trials = [problem.clip_to_bounds(x + fraction * move) for fraction in _MOVE_FRACTIONS]
+            values = np.nan_to_num([value_at(trial) for trial in trials], nan=np.inf)
+            best, gain = trials[np.argmin(values)], level - values.min()
+            if gain > 0 and gain > _MIN_GAIN_IN_NOISES * measure_noise(FeasibleMoves(problem, best), best - x):
+                x, level = best, level - gain
+
+    if run.value - level <= _MIN_GAIN_IN_TOLERANCES * default_tolerance(problem.machine_epsilon) * abs(run.value):
+        return None
+    reason = "the loss still falls along a nearly flat direction: center and scale the data"
+    return UnexplainedFlatness(reason, "plateau", [x])
