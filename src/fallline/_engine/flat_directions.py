@@ -54,7 +54,6 @@ MIN_FLOAT32_GROWTH = 10  # In float32, such a valley has a singular Hessian afte
 _NOISE_STEPS = 1e-3 * np.arange(-6, 7)  # relative; nearer points would round e⁻ˣ alike for a tiny x.
 _MAX_NOISE = 0.01  # relative; a larger change over so short a move belongs to a variable with a far origin
 _MAX_FIRST_RISE = 1e3  # in negligible changes; a tenth of x has 100 times the excess on 1/x², and far more at a wall
-_MAX_VALLEY_RISE = 0.1  # of the leader's own term Hᵢᵢxᵢ²; if the others cancel less, it lies in no narrow valley
 _NARROW_FLOOR_ERROR = 10  # in negligible changes; a descent in a narrow valley stalls so far above its floor
 _MAX_LEADERS = 3  # More grown variables are weights that have grown together.
 _MAX_VALLEY_GAIN = 1e-4  # relative; a floor that looks level has about a certificate's tolerance left to gain
@@ -292,7 +291,7 @@ def find_runaway_variables(
     num_grown = np.count_nonzero(has_grown)
     for leader in np.argsort(-growths)[: num_grown if num_grown <= _MAX_LEADERS else 1]:
         profile = Profile(problem, run, leader, has_grown, flatness.hessian, descend)
-        restart = _search_profile(profile, int(np.log10(growths[leader])), negligible, terms[leader])
+        restart = _search_profile(profile, int(np.log10(growths[leader])), negligible)
         if restart is not None:
             return UnexplainedFlatness(reason, "asymptote", [restart])
     return None
@@ -304,34 +303,34 @@ def measure_noise(moves: FeasibleMoves, direction: np.ndarray) -> float:
     return float(np.sqrt(np.mean(differences**2) / math.comb(12, 6)))
 
 
-def _search_profile(profile: Profile, decades: int, negligible: float, leader_term: float) -> np.ndarray | None:
+def _search_profile(profile: Profile, decades: int, negligible: float) -> np.ndarray | None:
     """Return a start for a new descent if the floor is lower elsewhere, or is that of an asymptote.
 
     On a symmetry the floor is level all the way back. On an asymptote it is level outward, and rises gradually inward.
     """
-    max_valley_rise, max_gradual_rise = _MAX_VALLEY_RISE * leader_term, _MAX_FIRST_RISE * negligible
-    end = inner = profile.floors[0]
+    max_gradual_rise = _MAX_FIRST_RISE * negligible
     max_level_rise, max_trusted_rise = negligible, max_gradual_rise
+    end = inner = jumped = profile.floors[0]
     for _ in range(decades):
         if -negligible <= inner.rise <= max_level_rise:
-            origin, inner = inner, profile.jump(inner, 0.1)
-            if max_trusted_rise < inner.rise < max_valley_rise:  # The jump may have left a narrow valley.
+            origin = inner
+            inner = jumped = profile.jump(origin, 0.1)
+            if jumped.rise > max_trusted_rise:  # The jump may have left a narrow valley.
                 max_level_rise = max_trusted_rise = _NARROW_FLOOR_ERROR * negligible
                 inner = profile.walk(origin, 0.1, max_level_rise)
-    rise = inner.rise
-    outward_rise = profile.jump(end, 2.0).rise if rise > max_level_rise else np.nan
-    if is_narrow := rise < max_valley_rise and outward_rise > negligible:
-        outward_rise = profile.walk(end, 2.0, negligible).rise
-    falls_outward = outward_rise <= (negligible if rise <= max_gradual_rise else -negligible)
+    outward_rise = profile.jump(end, 2.0).rise if inner.rise > max_level_rise else np.nan
 
     # A descent stalls in noise some way above the floor, so a slight rise outward proves no minimum.
     size = abs(profile.run.value)
     is_noisy = negligible > (_MAX_VALLEY_GAIN + default_tolerance(profile.problem.machine_epsilon)) * size
-    falls_outward |= is_noisy and outward_rise <= rise <= _MAX_NOISE * size
-    if falls_outward:  # A floor that falls as 1/x goes on falling beyond infinity, where the signs are reversed.
+    falls_outward = is_noisy and outward_rise <= jumped.rise <= _MAX_NOISE * size
+    if outward_rise > negligible:
+        outward_rise = profile.walk(end, 2.0, negligible).rise
+    if falls_outward or outward_rise <= (negligible if inner.rise <= max_gradual_rise else -negligible):
+        # A floor that falls as 1/x goes on falling beyond infinity, where the variables have the other sign.
         return np.where(profile.has_grown, -inner.x, inner.x)
 
-    if is_narrow:
+    if outward_rise > negligible:
         profile.refine_minimum()
     lowest = min(profile.floors, key=lambda floor: floor.rise)
     return lowest.x if lowest.rise < -negligible else None
