@@ -53,7 +53,7 @@ def list_valley_floors(
     Other constraints rule the search out.
     """
     hessian = find_dense_hessian(problem, measurements, model)
-    if hessian is None:
+    if hessian is None or measurements.was_stopped:
         return
 
     for metric, added_nullity in _list_metrics(problem, x, value, hessian):
