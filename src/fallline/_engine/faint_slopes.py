@@ -41,14 +41,16 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
     rows[:, is_used] = (units[:, None] * axes * np.sqrt(2 * rise / np.maximum(curvatures, _MIN_CURVATURE))).T
     curved, flat = rows[curvatures > _MIN_CURVATURE], rows[curvatures <= _MIN_CURVATURE]
     max_steps = _MAX_ROUNDING * np.sqrt(abs(run.value) / np.abs(hessian.diagonal())) / problem.machine_epsilon
-    value_at, x, level = FeasibleMoves(problem, run.x).value_if_feasible, run.x, run.value
+    value_at = FeasibleMoves(problem, run.x).value_if_feasible
+    x, level = run.x, run.value
 
     def measure_slopes(point: np.ndarray) -> np.ndarray:
         return np.array([value_at(point + row) - value_at(point - row) for row in curved]) / 2
 
     def fit_parabola(step: np.ndarray) -> tuple[float, float]:
-        above, below = value_at(x + step), value_at(x - step)
-        return (above - below) / 2, above + below - 2 * level
+        forward = value_at(x + step)
+        backward = value_at(x - step)
+        return (forward - backward) / 2, forward + backward - 2 * level
 
     for step in flat[::-1][:_MAX_DIRECTIONS]:
         while True:
@@ -66,7 +68,8 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
         if np.isfinite(move).all():
             trials = [problem.clip_to_bounds(x + fraction * move) for fraction in _MOVE_FRACTIONS]
             values = np.nan_to_num([value_at(trial) for trial in trials], nan=np.inf)
-            best, gain = trials[np.argmin(values)], level - values.min()
+            best = trials[np.argmin(values)]
+            gain = level - values.min()
             if gain > 0 and gain > _MIN_GAIN_IN_NOISES * measure_noise(FeasibleMoves(problem, best), best - x):
                 x, level = best, level - gain
 

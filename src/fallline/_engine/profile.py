@@ -50,11 +50,11 @@ class Profile:
         first_factor = factor ** _WALK_FRACTIONS[0]
         starts = (origin.x + (first_factor - 1) * tangent for tangent in self._guess_tangents(origin.x))
         start = min(map(self.problem.clip_to_bounds, starts), key=self.problem.objective.value)
-        previous, floor = origin, self._descend_from(start, origin.factor * first_factor)
+        path = [origin, self._descend_from(start, origin.factor * first_factor)]
         for fraction in _WALK_FRACTIONS[1:]:
-            if floor.rise <= max_rise:
-                previous, floor = floor, self._follow_secant(previous, floor, origin.factor * factor**fraction)
-        return floor
+            if path[-1].rise <= max_rise:
+                path.append(self._follow_secant(path[-2], path[-1], origin.factor * factor**fraction))
+        return path[-1]
 
     def _guess_tangents(self, x: np.ndarray) -> Iterator[np.ndarray]:
         """Yield moves along the floor that double the leader: a scaling, and the one that the Hessian predicts."""
@@ -87,7 +87,6 @@ class Profile:
         end = self.descend(problem.with_fixed_variables(self.is_leader, x), x)
         is_feasible = problem.infeasibility(end.x) <= default_tolerance(problem.machine_epsilon)
         has_descended = end.status.ending in (Ending.CONVERGED, Ending.STEP_LIMIT)  # Such a valley is slow to follow.
-        self.floors.append(
-            Floor(factor, end.x, end.value - self.run.value if is_feasible and has_descended else np.nan)
-        )
+        rise = end.value - self.run.value if is_feasible and has_descended else np.nan
+        self.floors.append(Floor(factor, end.x, rise))
         return self.floors[-1]

@@ -87,8 +87,11 @@ def _list_metrics(
     function = problem.objective.function
     if isinstance(function, Numerical) or problem.route.descends_first or not function.has_matrices(x):
         yield np.diag(diagonal), 1  # Rows beside a thin margin may keep some curvature in one more direction.
-    elif np.isfinite(inner := dense(problem.objective.hessian(problem.clip_to_bounds(_ORIGIN_FRACTION * x)))).all():
-        yield inner, 0
+        return
+    near_origin = problem.clip_to_bounds(_ORIGIN_FRACTION * x)
+    hessian_near_origin = dense(problem.objective.hessian(near_origin))
+    if np.isfinite(hessian_near_origin).all():
+        yield hessian_near_origin, 0
 
 
 def find_dense_hessian(
@@ -123,7 +126,8 @@ def _split_point(
     units = metric.diagonal()[may_move] ** -0.5
     scales, axes = np.linalg.eigh(units[:, None] * metric[np.ix_(may_move, may_move)] * units)
     is_kept = np.abs(scales) > _MIN_METRIC_SCALE
-    lengths, axes = np.sqrt(np.abs(scales[is_kept])), axes[:, is_kept]
+    lengths = np.sqrt(np.abs(scales[is_kept]))
+    axes = axes[:, is_kept]
     basis = np.zeros((len(x), len(lengths)))
     basis[may_move] = units[:, None] * axes / lengths
 
