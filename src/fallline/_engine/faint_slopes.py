@@ -7,11 +7,12 @@ directions to more digits than the Hessian has. Values at ever larger distances 
 import numpy as np
 
 from .certificate.rule import default_tolerance
-from .flat_directions import UnexplainedFlatness, measure_noise
+from .flat_directions import UnexplainedFlatness
 from .loop import Run
 from .problem.differences import Numerical
 from .problem.feasible_moves import FeasibleMoves
 from .problem.problem import HostProblem
+from .runaway_variables import measure_noise
 
 __all__ = ["find_faint_slope"]
 

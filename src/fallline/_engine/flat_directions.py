@@ -1,11 +1,10 @@
 """A flat direction needs a reason: a symmetry, an edge, a variable that nothing depends on, or one behind a hinge.
 
 Only a run's whole way tells these from two failures. *Dormant* variables had no effect at either of its ends, but have
-one farther away. *Runaway* variables have grown along a valley, straight or curved, whose floor falls toward a limit.
+one farther away. The other failure is the subject of `runaway_variables.py`.
 """
 
 import functools
-import math
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
@@ -18,21 +17,16 @@ from .loop import Run
 from .problem.active_set import variable_sizes_of
 from .problem.feasible_moves import FeasibleMoves
 from .problem.problem import HostProblem
-from .profile import Descend, Profile
 
 __all__ = [
     "COPY_FRACTION",
-    "MIN_FLOAT32_GROWTH",
     "MIN_GROWTH",
     "MIN_TERM_GAIN",
     "UnexplainedFlatness",
     "find_descent_behind_hinge",
     "find_dormant_variables",
-    "find_runaway_variables",
     "is_exact_fit",
-    "is_still_in_valley",
     "join_names",
-    "measure_noise",
     "search_behind_edge",
 ]
 
@@ -50,13 +44,6 @@ _MAX_SHIFT = 16  # entries between a variable and its counterpart in another com
 COPY_FRACTION = 0.999  # of the way to that counterpart; two equal components are a saddle
 MIN_TERM_GAIN = 0.01  # relative; a spare term gains less than this by fitting the noise
 MIN_GROWTH = 1e3  # since the start; a valley that falls as 1/x looks level only after far more
-MIN_FLOAT32_GROWTH = 10  # In float32, such a valley has a singular Hessian after little more.
-_NOISE_STEPS = 1e-3 * np.arange(-6, 7)  # relative; nearer points would round e⁻ˣ alike for a tiny x.
-_MAX_NOISE = 0.01  # relative; a larger change over so short a move belongs to a variable with a far origin
-_MAX_FIRST_RISE = 1e3  # in negligible changes; a tenth of x has 100 times the excess on 1/x², and far more at a wall
-_NARROW_FLOOR_ERROR = 10  # in negligible changes; a descent in a narrow valley stalls so far above its floor
-_MAX_LEADERS = 3  # More grown variables are weights that have grown together.
-_MAX_VALLEY_GAIN = 1e-4  # relative; a floor that looks level has about a certificate's tolerance left to gain
 
 
 class UnexplainedFlatness(NamedTuple):
@@ -257,98 +244,12 @@ def _search_at_random(moves: FeasibleMoves, mask: np.ndarray, reach: float, seed
     return x
 
 
-@np.errstate(all="ignore")
-def find_runaway_variables(
-    problem: HostProblem, run: Run, flatness: Flatness, descend: Descend
-) -> UnexplainedFlatness | None:
-    """Follow the floor of the valley: fix a variable that has grown, and `descend` in the others."""
-    growths = np.abs(run.x) / variable_sizes_of(run.x if run.start is None else run.start)
-    if flatness.edge:
-        growths[flatness.edge.is_undetermined] = 0
-    stalls_early = problem.machine_epsilon > np.finfo(float).eps and not problem.route.descends_first
-    has_grown = growths > (MIN_FLOAT32_GROWTH if stalls_early else MIN_GROWTH)
-    if not has_grown.any():
-        return None
-    reason = f"the loss levels off as {join_names(problem, has_grown)} run away: bound them, or start elsewhere"
-    tolerance = default_tolerance(problem.machine_epsilon)
-    terms = 0 * run.x if flatness.curvatures is None else np.nan_to_num(flatness.curvatures * run.x**2, posinf=0)
-
-    # Terms that exceed the data by all digits cancel, and their noise hides the slope of the floor.
-    zeros = problem.clip_to_bounds(0 * run.x)
-    if np.finfo(float).eps * terms[has_grown].max() > abs(problem.objective.value(zeros)) + abs(run.value):
-        from_zeros = descend(problem, zeros)
-        is_lower = from_zeros.value < run.value - _MAX_NOISE * abs(run.value)
-        if is_lower and problem.infeasibility(from_zeros.x) <= tolerance:
-            return UnexplainedFlatness(reason, "asymptote", [zeros])
-
-    # Smaller terms leave noise too, above all if a part of the loss is computed in float32. A move that leaves the
-    # valley may change the value so fast that it passes for noise.
-    moves = FeasibleMoves(problem, run.x)
-    noise = np.fmin(measure_noise(moves, has_grown * run.x), measure_noise(moves, run.x))
-    negligible = tolerance * abs(run.value) + (4 * noise if noise < _MAX_NOISE * abs(run.value) else 0)
-
-    # The variable that has grown most may be an offset that the data determine.
-    num_grown = np.count_nonzero(has_grown)
-    for leader in np.argsort(-growths)[: num_grown if num_grown <= _MAX_LEADERS else 1]:
-        profile = Profile(problem, run, leader, has_grown, flatness.hessian, descend)
-        restart = _search_profile(profile, int(np.log10(growths[leader])), negligible)
-        if restart is not None:
-            return UnexplainedFlatness(reason, "asymptote", [restart])
-    return None
-
-
-def measure_noise(moves: FeasibleMoves, direction: np.ndarray) -> float:
-    """Return the standard deviation of the value's errors along a direction, after Moré and Wild."""
-    differences = np.diff([moves.value_if_feasible(moves.x + step * direction) for step in _NOISE_STEPS], 6)
-    return float(np.sqrt(np.mean(differences**2) / math.comb(12, 6)))
-
-
-def _search_profile(profile: Profile, decades: int, negligible: float) -> np.ndarray | None:
-    """Return a start for a new descent if the floor is lower elsewhere, or is that of an asymptote.
-
-    On a symmetry the floor is level all the way back. On an asymptote it is level outward, and rises gradually inward.
-    """
-    max_gradual_rise = _MAX_FIRST_RISE * negligible
-    max_level_rise, max_trusted_rise = negligible, max_gradual_rise
-    end = inner = jumped = profile.floors[0]
-    for _ in range(decades):
-        if -negligible <= inner.rise <= max_level_rise:
-            origin = inner
-            inner = jumped = profile.jump(origin, 0.1)
-            if jumped.rise > max_trusted_rise:  # The jump may have left a narrow valley.
-                max_level_rise = max_trusted_rise = _NARROW_FLOOR_ERROR * negligible
-                inner = profile.walk(origin, 0.1, max_level_rise)
-    outward_rise = profile.jump(end, 2.0).rise if inner.rise > max_level_rise else np.nan
-
-    # A descent stalls in noise some way above the floor, so a slight rise outward proves no minimum.
-    size = abs(profile.run.value)
-    is_noisy = negligible > (_MAX_VALLEY_GAIN + default_tolerance(profile.problem.machine_epsilon)) * size
-    falls_outward = is_noisy and outward_rise <= jumped.rise <= _MAX_NOISE * size
-    if outward_rise > negligible:
-        outward_rise = profile.walk(end, 2.0, negligible).rise
-    if falls_outward or outward_rise <= (negligible if inner.rise <= max_gradual_rise else -negligible):
-        # A floor that falls as 1/x goes on falling beyond infinity, where the variables have the other sign.
-        return np.where(profile.has_grown, -inner.x, inner.x)
-
-    if outward_rise > negligible:
-        profile.refine_minimum()
-    lowest = min(profile.floors, key=lambda floor: floor.rise)
-    return lowest.x if lowest.rise < -negligible else None
-
-
 @np.errstate(all="ignore")  # A run without a minimum ends near overflow.
 def is_exact_fit(problem: HostProblem, run: Run, flatness: Flatness) -> bool:
     """Return whether the value has vanished beside the first one, and beside its own terms, as tiny data have not."""
     tolerance = default_tolerance(problem.machine_epsilon)
-    curvatures = flatness.curvatures
-    terms = np.inf if curvatures is None else float(np.nan_to_num(curvatures, posinf=0) @ run.x**2)
+    terms = np.inf if flatness.curvatures is None else flatness.estimate_terms(run.x).sum()
     return abs(run.value) <= min(problem.machine_epsilon * min(abs(run.first_value), 1), tolerance**2 * terms)
-
-
-def is_still_in_valley(run: Run, runaway: Run) -> bool:
-    """Return whether a `run` that went on from a `runaway` one has huge variables too, and has hardly gained."""
-    has_grown = run.start is not None and np.any(np.abs(run.x) > MIN_GROWTH * variable_sizes_of(run.start))
-    return bool(has_grown and runaway.value - run.value <= _MAX_VALLEY_GAIN * abs(run.value))
 
 
 def join_names(problem: HostProblem, mask: np.ndarray) -> str:

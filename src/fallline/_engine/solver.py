@@ -32,9 +32,7 @@ from .flat_directions import (
     UnexplainedFlatness,
     find_descent_behind_hinge,
     find_dormant_variables,
-    find_runaway_variables,
     is_exact_fit,
-    is_still_in_valley,
     search_behind_edge,
 )
 from .journal import Journal
@@ -50,6 +48,7 @@ from .problem.domain_errors import log_failures
 from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.problem import HostProblem
 from .restarts import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, Restarts
+from .runaway_variables import find_runaway_variables, is_still_in_valley
 from .solved import (
     FINAL_TERMINATIONS,
     Solved,

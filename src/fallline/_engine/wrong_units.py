@@ -210,7 +210,7 @@ def _follow(moves: FeasibleMoves, run: Ends, scaling: Scaling) -> _DistantEffect
     changes = _measure_changes(moves, point_at, _SETTLING_DECADES)
     if not changes.size:
         return None
-    probe_values = np.array([_value_at(moves, point) for point in scaling.list_probes(run, len(changes))])
+    probe_values = np.array([moves.value_if_feasible(point) for point in scaling.list_probes(run, len(changes))])
     if not scaling.has_distant_effect(probe_values, run):
         return None
     onset = 1 + int(np.argmax(changes > _SMALL_SHARE * changes[-1]))
@@ -241,7 +241,8 @@ def _shrink_amplitudes(moves: FeasibleMoves, run: Ends, first_value: float) -> l
         return []
     factors = np.where(np.eye(len(run.x)), np.sqrt(run.value / first_value), 1)
     starts = (moves.problem.clip_to_bounds(start) for start in factors[run.is_undetermined] * run.start)
-    return [start for start in starts if _SMALL_SHARE * _value_at(moves, start) < run.value][:_MAX_RESCALED_STARTS]
+    low_starts = [start for start in starts if _SMALL_SHARE * moves.value_if_feasible(start) < run.value]
+    return low_starts[:_MAX_RESCALED_STARTS]
 
 
 def _scale_by_powers(x: np.ndarray, powers: np.ndarray, decades: float) -> np.ndarray:
@@ -249,7 +250,7 @@ def _scale_by_powers(x: np.ndarray, powers: np.ndarray, decades: float) -> np.nd
 
 
 def _begins_level(moves: FeasibleMoves, point_at: Callable[[float], np.ndarray]) -> bool:
-    origin_value, near_value = (_value_at(moves, point_at(decades)) for decades in (0, _TRIAL_DECADES))
+    origin_value, near_value = (moves.value_if_feasible(point_at(decades)) for decades in (0, _TRIAL_DECADES))
     return abs(near_value - origin_value) <= _MIN_FAR_CHANGE * abs(origin_value)
 
 
@@ -259,18 +260,14 @@ def _measure_changes(moves: FeasibleMoves, point_at: Callable[[int], np.ndarray]
     A jump to the farthest point could hang: the steps of a differential equation's solver grow with its rates.
     """
     start_time = time.process_time()
-    origin_value = _value_at(moves, point_at(0))
+    origin_value = moves.value_if_feasible(point_at(0))
     max_seconds = _MAX_SLOWDOWN * max(time.process_time() - start_time, _MIN_SECONDS)
     changes: list[float] = []
     for decades in range(1, max_decades(moves.x) + 1):
         start_time = time.process_time()
-        changes.append(abs(_value_at(moves, point_at(decades)) - origin_value))
+        changes.append(abs(moves.value_if_feasible(point_at(decades)) - origin_value))
         if not np.isfinite(changes[-1]) or time.process_time() - start_time > max_seconds:
             return np.zeros(0)
         if decades > extra_decades and changes[-1 - extra_decades] > MIN_TERM_GAIN * abs(origin_value):
             break
     return np.array(changes)
-
-
-def _value_at(moves: FeasibleMoves, point: np.ndarray) -> float:
-    return moves.value_if_feasible(moves.problem.clip_to_bounds(point))

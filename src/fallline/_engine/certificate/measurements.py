@@ -107,6 +107,10 @@ class Flatness(NamedTuple):
     hessian: np.ndarray | None = None
     edge: Edge | None = None
 
+    def estimate_terms(self, x: np.ndarray) -> np.ndarray:
+        """Return Hᵢᵢxᵢ², the size of each variable's term in the objective. It is 0 if unknown or held by a bound."""
+        return np.zeros(len(x)) if self.curvatures is None else np.nan_to_num(self.curvatures, posinf=0) * x**2
+
 
 @dataclasses.dataclass
 class Measurements:

@@ -109,8 +109,7 @@ def find_asymptote(
             return _report_asymptote(ray, noise, finding)
 
     # A run may have drifted far along a symmetry, where large terms Hᵢᵢxᵢ² cancel and leave their rounding errors.
-    curvatures = measurements.flatness.curvatures
-    terms = 0.0 if curvatures is None else np.nan_to_num(curvatures, posinf=0) @ x**2
+    terms = measurements.flatness.estimate_terms(x).sum()
     noise += _FLOOR_ERROR * abs(value) + problem.machine_epsilon * float(np.sqrt(terms * abs(value)))
     limit = None  # Bounds can bend a level floor inward at once. Its limit then serves the floors that avoid them.
     for floor in list_valley_floors(problem, x, value, measurements, model):

@@ -15,7 +15,7 @@ from ...problem.active_set import variable_sizes_of
 from ...problem.feasible_moves import FeasibleMoves
 from ...problem.problem import HostProblem
 from ..budget import Budget
-from ..measurements import Edge, Finding, LowerPoint, Measurements, Shape
+from ..measurements import Edge, Finding, Flatness, LowerPoint, Measurements, Shape
 from ..rule import default_tolerance
 from .axis import MIN_FAR_POSITION, Axis, Stretch
 
@@ -133,7 +133,7 @@ def find_edge(budget: Budget, measurements: Measurements, finding: Finding) -> E
         name = problem.names[departed.axis.index]
         reason = f"{name} has moved so far that it has no effect, like a peak outside the data: start elsewhere"
         return Finding(Shape.UNKNOWN, reason, obstacle="asymptote")
-    return _join_escapes(escapes, others, start, curvatures) if escapes else None
+    return _join_escapes(escapes, others, start, measurements.flatness) if escapes else None
 
 
 def describe_edge(problem: HostProblem, edge: Edge) -> str:
@@ -230,12 +230,14 @@ def _is_open_end(axis: Axis, sign: float, stretch: Stretch) -> bool:
 # ---- all variables -----------------------------------------------------------------------------------
 
 
-def _join_escapes(escapes: list[_Escape], others: list[int], start: np.ndarray, curvatures: np.ndarray) -> Edge | None:
+def _join_escapes(escapes: list[_Escape], others: list[int], start: np.ndarray, flatness: Flatness) -> Edge | None:
     """Return the edge of these escapes, with the idle ones of the `others`. Return None if it is a plateau."""
     axis = escapes[0].axis
     problem = axis.problem
     x = axis.moves.x
     value_at = axis.moves.value_if_feasible
+    curvatures = flatness.curvatures
+    assert curvatures is not None
 
     signs = np.zeros(len(x))
     near_x = x.copy()
@@ -250,7 +252,7 @@ def _join_escapes(escapes: list[_Escape], others: list[int], start: np.ndarray, 
     max_change = len(escapes) * axis.negligible
 
     # A change that is small only beside the first value must lead to 0, since every change of tiny data is that small.
-    terms = np.nan_to_num(curvatures, posinf=0) @ x**2
+    terms = flatness.estimate_terms(x).sum()
     tolerance = default_tolerance(problem.machine_epsilon)
     is_zero = abs(limit) <= max(_MAX_ZERO_FRACTION * abs(axis.value), tolerance**2 * terms)
     if not abs(limit - axis.value) <= (max_change if is_zero else len(escapes) * tolerance * abs(axis.value)):

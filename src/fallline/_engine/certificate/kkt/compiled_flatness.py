@@ -12,8 +12,9 @@ from ....core.objectives.constrained import Constrained
 from ....core.objectives.problem import Problem
 from ....core.tracing.pieces import Pieces
 from ....core.tracing.smoothness import find_nonsmooth_operations
-from ...flat_directions import COPY_FRACTION, MIN_FLOAT32_GROWTH, MIN_GROWTH, MIN_TERM_GAIN
+from ...flat_directions import COPY_FRACTION, MIN_GROWTH, MIN_TERM_GAIN
 from ...problem.functions import MAX_DENSE_VARIABLES
+from ...runaway_variables import MIN_FLOAT32_GROWTH
 from ...trust_region.compiled import TracedOracle, TrustRegionState
 from ...trust_region.flat_subspace import model_flat_subspace
 from ...trust_region.step import VALUE_ROUNDINGS, Box
