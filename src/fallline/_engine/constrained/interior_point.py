@@ -38,6 +38,7 @@ from ...core.results.calls import Calls
 from ...core.running.chunk import select_tree
 from ...core.running.stopping import StoppingRule
 from ..certificate.rule import default_tolerance, is_gain_negligible, is_step_short
+from ..trust_region.step import reported_radius
 from .batched_cond import step_where
 from .interior_point_state import (
     Bounds,
@@ -202,11 +203,11 @@ class InteriorPoint(Solver):
         checked_state, lagrangian_size = self._continue_if_scaling_is_stale(problem, state, stepped_state)
 
         # The state has no status field. So at the end, a special value of the radius tells the caller whether the
-        # method has converged or given up.
+        # method has converged or given up. It has given up if the radius has collapsed at a nonstationary point.
         lagrangian_gradient = jnp.where(bounds.is_free, _dual_residual(point, multipliers, bound_multipliers), 0)
         scaled_gradient = lagrangian_gradient / model.scale
         is_stationary = _is_stationary(scaled_gradient, model.scale, value_scale_of(state), lagrangian_size)
-        radius = jnp.where(jnp.asarray(checked_state.done), _choose_final_radius(trial, is_stationary), trial.radius)
+        radius = reported_radius(trial.radius, checked_state.done, is_stuck=trial.on_boundary & ~is_stationary)
         return self._with_metrics(problem, dataclasses.replace(checked_state, radius=radius))
 
     def _continue_if_scaling_is_stale(
@@ -262,15 +263,6 @@ def _has_stale_scaling(state: InteriorPointState, new_weights: Array, lagrangian
     has_stale_penalty = (lagrangian_scale > 0) & (state.penalty > _MAX_SCALING_ERROR * lagrangian_scale)
     has_stale_weights = jnp.any(new_weights > _MAX_SCALING_ERROR * state.constraint_weights)
     return has_stale_penalty | has_stale_weights
-
-
-def _choose_final_radius(trial: Trial, is_stationary: Array) -> Array:
-    """Return the radius with which a run ends. It is exactly 0 if the method has given up, and otherwise positive.
-
-    The method has given up if the radius has collapsed at a point that is not stationary.
-    """
-    is_stuck = trial.on_boundary & ~is_stationary
-    return jnp.where(is_stuck, 0, jnp.maximum(trial.radius, jnp.finfo(trial.radius.dtype).tiny))
 
 
 def _choose_first_barrier(

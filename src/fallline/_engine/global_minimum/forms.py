@@ -135,8 +135,7 @@ class BatchEvaluator:
 
 def _typical_size(sizes: np.ndarray) -> float:
     """The median of the positive finite numbers; 1 without any."""
-    usable = sizes[(sizes > 0) & np.isfinite(sizes)]
-    return float(np.median(usable)) if len(usable) else 1.0
+    return finite_median(sizes[sizes > 0]) or 1.0
 
 
 def finite_median(values: np.ndarray) -> float:

@@ -88,28 +88,23 @@ def solve_globally(
         return _GlobalRun(problem, options, start_time, interrupted, bar, objective).solve(known_point)
 
 
+@dataclasses.dataclass(eq=False)
 class _GlobalRun:
     """One call of `solve_globally`. An obstacle is a sentence that says why there is no proof, or ""."""
 
-    def __init__(
-        self,
-        problem: HostProblem,
-        options: GlobalOptions,
-        start_time: float,
-        is_interrupted: Callable[[], bool],
-        progress_bar: ProgressBar,
-        objective: Callable[[Points, Callable[[], bool]], Values] | None,
-    ):
-        self._problem = problem
-        self._options = options
-        self._start_time = start_time
-        self._is_interrupted = is_interrupted
-        self._progress_bar = progress_bar
+    _problem: HostProblem
+    _options: GlobalOptions
+    _start_time: float
+    _is_interrupted: Callable[[], bool]
+    _progress_bar: ProgressBar
+    _objective: Callable[[Points, Callable[[], bool]], Values] | None
+
+    def __post_init__(self) -> None:
+        problem, options = self._problem, self._options
 
         # The search for low points.
-        self._evaluator = BatchEvaluator(
-            problem, None if objective is None else functools.partial(self._evaluate, objective)
-        )
+        objective = None if self._objective is None else functools.partial(self._evaluate, self._objective)
+        self._evaluator = BatchEvaluator(problem, objective)
         self._incumbent = Incumbent(DefaultSolver(problem))
         self._random = np.random.default_rng(options.seed)
         self._search_calls = 0

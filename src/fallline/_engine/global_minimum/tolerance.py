@@ -52,9 +52,9 @@ class GapTolerance:
     def measure_range(self, sample: np.ndarray, best_value: float) -> None:
         """Take the objective's range from the first sample that has one."""
         differences = sample - best_value
-        differences = differences[(differences > 0) & np.isfinite(differences)]
-        if len(differences) and self._global_variation == math.inf:
-            self._global_variation = float(np.median(differences))
+        variation = finite_median(differences[differences > 0])
+        if variation and self._global_variation == math.inf:
+            self._global_variation = variation
             if self._local_variation == math.inf:  # a search without a proof measures no other
                 self._local_variation = self._global_variation
 

@@ -23,7 +23,7 @@ from ..constrained.batched_cond import step_where
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..rounding import POINT_ERROR_IN_EPSILONS
 from .spectral import Model, newton_model, spectral_step
-from .step import Box, Iterate, TrialStep, accept_or_reject_step
+from .step import Box, Iterate, TrialStep, accept_or_reject_step, reported_radius
 from .truncated import equilibrating_scale, truncated_cg_step
 
 __all__ = ["TracedOracle", "TrustRegion"]
@@ -148,7 +148,7 @@ class TrustRegion(Solver):
         fields["x"] = trees.unflatten(new.x, state.x)
 
         # The state has no status field, so a special value of the radius signals that the method is stuck.
-        fields["radius"] = _reported_radius(new, is_stuck)
+        fields["radius"] = reported_radius(new.radius, new.done, is_stuck)
         gradient_norm = jnp.linalg.norm(box.projected_gradient(new.x, new.gradient))
         return TrustRegionState(calls=state.calls + calls + Calls(gradient=1), gradient_norm=gradient_norm, **fields)
 
@@ -284,13 +284,6 @@ def _placeholder_model(flat_x: Array) -> Model:
 def _iterate_from_state(state: TrustRegionState) -> Iterate:
     """Return the `Iterate` with the same fields as the state, except that its point is a flat vector."""
     return Iterate(*(getattr(state, name) for name in Iterate._fields))._replace(x=trees.flatten(state.x))
-
-
-def _reported_radius(iterate: Iterate, is_stuck: Array) -> Array:
-    """Return the radius for the state. A final radius is 0 if the method has given up, and is otherwise positive."""
-    smallest_positive = jnp.finfo(iterate.x.dtype).tiny
-    radius = jnp.where(iterate.done, jnp.maximum(iterate.radius, smallest_positive), iterate.radius)
-    return jnp.where(iterate.done & is_stuck, 0, radius)
 
 
 class TracedOracle:

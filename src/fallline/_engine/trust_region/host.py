@@ -284,15 +284,10 @@ def _step_by_matrices(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[
 
     # If the previous step was rejected, the point has not changed, so reuse its model. `_step_by_eigenvalues` reuses
     # `current.model` by itself.
-    if not current.was_accepted:
-        if isinstance(current.model, Model):
-            return _step_by_eigenvalues(oracle, box, current)
-        assert isinstance(current.model, FactorizedModel)
-        return current.model, _step_by_factorization(oracle, box, current, current.model)
+    model: Model | FactorizedModel = _factorized_model(oracle, box, current) if current.was_accepted else current.model
 
     # Negative curvature is better handled by eigenvalues, if a dense matrix is affordable.
-    model = _factorized_model(oracle, box, current)
-    if not model.is_convex and n <= MAX_DENSE_VARIABLES:
+    if isinstance(model, Model) or (not model.is_convex and n <= MAX_DENSE_VARIABLES):
         return _step_by_eigenvalues(oracle, box, current)
     return model, _step_by_factorization(oracle, box, current, model)
 

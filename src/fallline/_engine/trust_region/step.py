@@ -28,6 +28,7 @@ __all__ = [
     "initial_radius",
     "needs_exact_hessian",
     "norms_of",
+    "reported_radius",
     "smallest_normal",
 ]
 
@@ -277,6 +278,13 @@ def initial_radius(scaled_x: Array | None, value: Array, gradient_norm: Array, m
         radius = xp.where(size > 0, size, gradient_norm)
     min_radius = 1e3 * machine_epsilon * xp.abs(value) / xp.where(gradient_norm > 0, gradient_norm, xp.inf)
     return xp.where(radius > 0, xp.maximum(radius, min_radius), 1)[()]
+
+
+def reported_radius(radius: Array, is_done: Array, is_stuck: Array) -> Array:
+    """Return the radius for a compiled state. A final one is 0 if the method has given up, and otherwise positive."""
+    xp = backend_of(radius).xp
+    final_radius = xp.where(is_stuck, 0, xp.maximum(radius, smallest_normal(radius)))
+    return xp.where(is_done, final_radius, radius)
 
 
 def norms_of(vectors: Array) -> Array:
