@@ -132,9 +132,8 @@ class _PieceClassifier:
 
     def _measure_largest_derivatives(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the largest |∂²f/∂xᵢ²| and the largest |∂f/∂xᵢ| of each variable, over all pieces."""
-        num_variables = len(self._pieces.flat_point)
-        curvatures = np.zeros(num_variables)
-        gradient_sizes = np.zeros(num_variables)
+        curvatures = np.zeros_like(self._units)
+        gradient_sizes = np.zeros_like(self._units)
         for sides in self._selection.list_sides(self._pieces.gaps):
             piece = self._expand_piece(sides)
             curvatures = np.maximum(curvatures, np.abs(np.diagonal(piece.hessian)))

@@ -97,7 +97,7 @@ class ProductEvidence(Evidence):
         Return a `Finding` if it cannot be determined. If no direction remains, `vertex_reason` tells the user why.
         """
         examination = self.examination
-        examination.measurements.failure_probability = examination.settings.limits.failure_probability
+        examination.measurements.failure_probability = examination.limits.failure_probability
         kink_normals = nonsmooth.list_kink_normals(examination)
         self._deflate(kink_normals)
         if self._has_no_direction:
@@ -147,7 +147,7 @@ class ProductEvidence(Evidence):
             return self._run_lanczos()
 
         machine_epsilon = float(np.finfo(examination.dtype).eps)
-        zero_threshold = examination.settings.limits.curvature_tolerance * examination.hessian_norm
+        zero_threshold = examination.limits.curvature_tolerance * examination.hessian_norm
         spectrum = dense_spectrum(hessian, self._deflated_rows, machine_epsilon)
         for find_symmetries in (relu_networks.find_relu_symmetries, relu_networks.find_duplicate_unit_symmetries):
             is_singular = abs(spectrum.least_curvature) <= zero_threshold
@@ -165,7 +165,7 @@ class ProductEvidence(Evidence):
         """Run Lanczos' method with the products that are left, preconditioned by any Hessian of subsampled data."""
         examination = self.examination
         settings = examination.settings
-        limits = settings.limits
+        limits = examination.limits
         norm = examination.hessian_norm
         if settings.sample_hessian is not None and norm > 0:
             sample = examination.face.restrict_matrix(settings.sample_hessian)
@@ -187,11 +187,10 @@ class ProductEvidence(Evidence):
     def _adopt_spectrum(self, spectrum: Spectrum) -> None:
         """Record a spectrum, allowing for its errors, and set the size up to which a curvature counts as 0."""
         examination = self.examination
-        limits = examination.settings.limits
         self._spectrum = examination.spectrum = spectrum
         examination.set_hessian_norm(max(examination.hessian_norm, spectrum.hessian_norm))
         errors = spectrum.rounding_error + examination.product_error
-        examination.zero_curvature = limits.curvature_tolerance * examination.hessian_norm + errors
+        examination.zero_curvature = examination.limits.curvature_tolerance * examination.hessian_norm + errors
         spectrum.eigenvalue_lower_bound -= examination.product_error
         _record_spectrum(examination, spectrum, self._symmetries)
 
@@ -214,7 +213,7 @@ class ProductEvidence(Evidence):
             return self.check_remaining_decrease() or Finding(Shape.UNKNOWN, f"{reason}; {advice}", obstacle="budget")
 
         # Any negative curvature is within the tolerance `zero_curvature`, or is a rounding error.
-        confidence = 1 - examination.settings.limits.failure_probability
+        confidence = 1 - examination.limits.failure_probability
         probability = "" if spectrum.method == "dense" else f" with probability at least {confidence:g}"
         self.confidence_text = probability + examination.reason_suffix
         self.flat_reason = (
@@ -243,7 +242,7 @@ class ProductEvidence(Evidence):
         scaled_eigenvector = vectors[:, 0] / units
         direction = scaled_eigenvector / np.linalg.norm(scaled_eigenvector)
         curvature = float(direction @ hessian @ direction)
-        zero_threshold = examination.settings.limits.curvature_tolerance * np.max(np.abs(eigenvalues))
+        zero_threshold = examination.limits.curvature_tolerance * np.max(np.abs(eigenvalues))
         if eigenvalues[0] < -zero_threshold and curvature < -examination.zero_curvature:
             spectrum.direction = direction
             spectrum.least_curvature = curvature

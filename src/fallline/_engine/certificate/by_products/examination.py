@@ -10,7 +10,6 @@ from ....core.results.calls import Calls
 from ...problem.matrices import Matrix
 from ...rounding import POINT_ERROR_IN_EPSILONS, SUM_ERROR_IN_EPSILONS
 from ..budget import Budget
-from ..limits import CertificateLimits
 from ..measurements import FreeHessian, LowerPoint, Measurements
 from .face import Face, Product, deflate
 from .lanczos import estimate_norm
@@ -36,17 +35,16 @@ _CURVATURE_FLOOR_IN_TOLERANCES = 1e3
 
 @dataclasses.dataclass(frozen=True)
 class ExaminationSettings:
-    """The user's `limits`, and how the curvature is to be measured within them.
+    """How the curvature is to be measured within the user's limits.
 
     **Fields:**
-    - `budget`: holds the user's problem, whose precision sets the rounding error of the point.
+    - `budget`: holds these limits, and the user's problem, whose precision sets the rounding error of the point.
     - `uses_dense_hessian`: whether all eigenvalues are computed. Otherwise Lanczos' method runs within the budget.
     - `has_cheap_hessian`: whether the problem offers the Hessian as a matrix at no cost that counts.
     - `sample_hessian`: an approximation of the Hessian, which preconditions Lanczos' method.
     - `known_hessian`: the Hessian, if a factorization has computed it already.
     """
 
-    limits: CertificateLimits
     tolerance: float
     budget: Budget
     uses_dense_hessian: bool
@@ -84,7 +82,8 @@ class Examination:
         self.face = face
         self.smooth_face = face
         self.settings = settings
-        self.random = settings.limits.random_generator()
+        self.limits = settings.budget.limits
+        self.random = self.limits.random_generator()
         self.machine_epsilon = settings.budget.problem.machine_epsilon
         self.dtype = face.problem.dtype
         self.n = face.n
@@ -147,7 +146,7 @@ class Examination:
         self._measure_derivative_errors()
 
         # If Hessian products by forward differences are too inexact, undo the scaling and start over with exact ones.
-        max_error = _MAX_FORWARD_ERROR * self.settings.limits.curvature_tolerance * self.hessian_norm
+        max_error = _MAX_FORWARD_ERROR * self.limits.curvature_tolerance * self.hessian_norm
         if self.face.takes_forward_products and not self.product_error <= max_error:
             self.face.takes_forward_products = False
             self.face.set_units(np.ones(self.n))

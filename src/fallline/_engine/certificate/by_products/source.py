@@ -104,7 +104,6 @@ def _choose_settings(face: Face, budget: Budget, known_hessian: Matrix | None) -
         is_dense = True
 
     return ExaminationSettings(
-        limits=limits,
         tolerance=limits.tolerance_for_dtype(problem.dtype),
         budget=budget,
         uses_dense_hessian=is_dense,
@@ -137,7 +136,7 @@ def _examine(face: Face, settings: ExaminationSettings) -> Measurements:
     face.takes_forward_products = prefers_differences and face.problem.objective.function.suits_forward_products
 
     examination = Examination(face, settings)
-    with settings.limits.watching(settings.budget.start_time) as report_progress:
+    with settings.budget.limits.watching(settings.budget.start_time) as report_progress:
         face.before_call = lambda: report_progress(examination.num_products, settings.budget.max_products)
         try:
             finding = classify_face(ProductEvidence(examination))

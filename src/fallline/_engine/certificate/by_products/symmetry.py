@@ -63,10 +63,10 @@ def check_symmetries(examination: Examination, symmetries: np.ndarray) -> None:
         user_product = examination.hessian_times(tangent) / units
         max_curvature = max(max_curvature, float(np.linalg.norm(user_product) / np.linalg.norm(units * tangent)))
 
-    settings = examination.settings
     relative_curvature = max_curvature / examination.hessian_norm if max_curvature else 0.0
     examination.measurements.symmetry_residual = relative_curvature
-    zero_threshold = (settings.limits.curvature_tolerance + settings.tolerance) * examination.hessian_norm
+    relative_threshold = examination.limits.curvature_tolerance + examination.settings.tolerance
+    zero_threshold = relative_threshold * examination.hessian_norm
     if len(symmetries) < examination.n and max_curvature > zero_threshold + examination.product_error:
         got = f"tangents with ‖Ht‖/‖H‖ = {relative_curvature:.1e}"
         raise InputError("symmetry", got, expected="directions along which the objective is constant")

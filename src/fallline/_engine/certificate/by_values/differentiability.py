@@ -39,12 +39,13 @@ def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     # The value has its own rounding error, and inherits one from the rounding of the point.
     point_rounding = neighborhood.relative_rounding_error * float(np.abs(gradient) @ np.abs(neighborhood.x))
     error = neighborhood.value_rounding_error + point_rounding
-    if _follows_linear_model(ray, neighborhood.value_change_at, gradient, error):
+    slope_error = _RELATIVE_DERIVATIVE_ERROR * float(np.abs(gradient) @ np.abs(ray.direction))
+    if _follows_linear_model(ray, neighborhood.value_change_at, gradient, error, slope_error):
         return True
 
     # The noise comes last, because measuring it costs calls.
     noise = neighborhood.value_noise
-    return noise > 0 and _follows_linear_model(ray, neighborhood.value_change_at, gradient, error + noise)
+    return noise > 0 and _follows_linear_model(ray, neighborhood.value_change_at, gradient, error + noise, slope_error)
 
 
 def has_other_slope_along(ray: FeasibleRay, gradient: np.ndarray, tolerance: float) -> bool:
@@ -59,7 +60,7 @@ def has_other_slope_along(ray: FeasibleRay, gradient: np.ndarray, tolerance: flo
         np.array([FeasibleRay(neighborhood, sign * direction).change_at(distance) for distance in distances])
         for sign in (1, -1)
     )
-    value_error = neighborhood.value_rounding_error + neighborhood.value_noise
+    value_error = neighborhood.value_error
     second_differences = np.abs(ahead + behind)
     is_smooth = second_differences[1] <= second_differences[0] / _MIN_SMOOTH_DECAY + value_error
 
@@ -98,7 +99,7 @@ def _follows_linear_model(
     change_at: Callable[[np.ndarray], float],
     gradient: np.ndarray,
     value_error: float,
-    derivative_error: float | None = None,
+    slope_error: float,
 ) -> bool:
     """Return whether a function follows its linear model along a ray, as a differentiable function does.
 
@@ -109,12 +110,10 @@ def _follows_linear_model(
     **Arguments:**
     - `change_at`: returns the function's change from the ray's origin to a point.
     - `gradient`: the function's gradient at the ray's origin.
-    - `derivative_error`: the error of the slope along the ray. The default is a small fraction of |∇f|ᵀ|direction|.
+    - `slope_error`: the error of the slope along the ray.
     """
     if not np.isfinite(gradient).all():
         return False
-    if derivative_error is None:
-        derivative_error = _RELATIVE_DERIVATIVE_ERROR * float(np.abs(gradient) @ np.abs(ray.direction))
 
     origin = ray.neighborhood.x
     earlier_remainders: list[float] = []
@@ -122,7 +121,7 @@ def _follows_linear_model(
     for distance in PROBE_DISTANCES:
         point = ray.point_in_bounds(distance)
         predicted_change = float(gradient @ (point - origin))
-        remainder = abs(change_at(point) - predicted_change) - derivative_error * distance
+        remainder = abs(change_at(point) - predicted_change) - slope_error * distance
         if remainder <= value_error:
             # Even at a kink, the remainder finally drops below the error. So check how it got there.
             if was_last_decay_quadratic or len(earlier_remainders) < 2:  # One earlier remainder shows no rate of decay.

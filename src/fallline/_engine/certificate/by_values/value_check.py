@@ -35,7 +35,6 @@ _UNTESTED_FACES_NOTE = (
 )
 
 
-@np.errstate(all="ignore")
 def check_by_values(
     budget: Budget,
     measurements: Measurements,

@@ -165,6 +165,5 @@ def find_best_multipliers(
 
         multipliers = np.maximum(initial_multipliers + basis @ u, 0)
         ray = find_lowest_ray(hessian - np.tensordot(multipliers, constraint_hessians, 1))
-        if ray.curvature > best.curvature:
-            best = ray
+        best = max(best, ray, key=lambda candidate: candidate.curvature)
     return best

@@ -109,13 +109,12 @@ class FirstOrderCheck:
         is_zero_there = abs(corrected_value) <= self.tolerance**0.5 * rise
         if is_zero_there or is_gain_negligible(rise, self.point.value, self.tolerance**0.5, self.value_error):
             return False
-        return not self._is_error_at_zero(step, corrected_value)
+        return not self._is_error_at_zero(step, corrected_value, rise)
 
-    def _is_error_at_zero(self, step: np.ndarray, corrected_value: float) -> bool:
+    def _is_error_at_zero(self, step: np.ndarray, corrected_value: float, rise: float) -> bool:
         """Return whether a correction is tiny because its variables are at 0, and not because their units are small."""
         x, value = self.point.x, self.point.value
         resolution = RESOLUTION_IN_EPSILONS * self.problem.machine_epsilon
-        rise = abs(corrected_value - value)
         if np.max(np.abs(step)) > resolution or rise > self.tolerance**0.5:
             return False
         at_zero = np.where((step != 0) & (np.abs(x) <= resolution), 0, x)

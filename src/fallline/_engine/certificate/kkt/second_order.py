@@ -10,6 +10,7 @@ from ...constrained.multipliers import bound_multiplier_errors
 from ...plan import MAX_SMALL_PROBLEM_SIZE, ProblemTraits
 from ...problem.active_set import ActiveSetModel, max_absolute_row_sum, variable_sizes_of
 from ...problem.functions import MAX_DENSE_VARIABLES
+from ...problem.problem import HostProblem
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..at_kinks.held_kinks import locate_kinks_and_limits
 from ..budget import Budget
@@ -44,7 +45,7 @@ def check_second_order(
         return measurements.on_face
 
     # The cone needs dense linear algebra. If that is costly or impossible, try a subspace that contains the cone.
-    can_build_cone = budget.has_cheap_hessian and _can_build_cone(check, measurements)
+    can_build_cone = budget.has_cheap_hessian and _can_build_cone(problem, measurements)
     is_large = traits.n > MAX_DENSE_VARIABLES
     prefers_subspace = not can_build_cone or (is_large and traits.has_jax_hessians and not traits.is_float32)
     if measurements.on_face.is_minimum and prefers_subspace:
@@ -66,10 +67,9 @@ def _read_all_multipliers(check: FirstOrderCheck, measurements: Measurements) ->
     return np.concatenate([of_bounds, measurements.constraint_multipliers(len(check.point.constraint_values))])
 
 
-def _can_build_cone(check: FirstOrderCheck, measurements: Measurements) -> bool:
+def _can_build_cone(problem: HostProblem, measurements: Measurements) -> bool:
     """Return whether the problem is small and smooth, and has finite derivatives that agree with each other."""
-    problem, x = check.problem, check.point.x
-    if len(x) > MAX_SMALL_PROBLEM_SIZE or ProblemTraits(problem, x).has_kinks:
+    if len(problem.lower) > MAX_SMALL_PROBLEM_SIZE or problem.has_kinks:
         return False
     has_finite_slopes = np.isfinite([measurements.gradient_norm, *measurements.multipliers.values()]).all()
     return bool(has_finite_slopes) and not measurements.has_wrong_hessian
