@@ -4,6 +4,7 @@ The Jacobian of a million points does not fit into the processor's cache, and al
 it. The normal equations need only sums. Where they would lose too many digits, the whole Jacobian is used after all.
 """
 
+import functools
 import math
 from collections.abc import Callable
 from typing import NamedTuple
@@ -99,21 +100,17 @@ def _blocked_residual_curvature(blocks: Blocks, x: PyTree) -> Array:
 class BlockedSquares(Squares):
     """½ Σ rᵢ² of the residuals `function`, which are those of the `blocks`."""
 
-    def __init__(self, function: Compiled, magnitude: float, blocks: Blocks, template: PyTree):
+    def __init__(self, function: Compiled, blocks: Blocks, template: PyTree):
         """Set up three sums over blocks of data: the value, the normal equations, and the residuals' curvature.
 
         **Arguments:**
         - `function`: the residuals of the whole fit.
-        - `magnitude`: the norm of the data, which sets the rounding error of the residuals.
         - `blocks`: the data, split into blocks, and the fit that computes the residuals of one block.
         - `template`: a point with the pytree structure of the parameters.
         """
-        super().__init__(function, loss=None, magnitude=magnitude)
+        super().__init__(function, magnitude=function.magnitude)
         self._num_residuals = function.num_outputs
-
-        def compile_sum(blocked_sum: Callable[[Blocks, PyTree], Array], size: int) -> Compiled:
-            """Compile x ↦ blocked_sum(blocks, x), which returns `size` numbers."""
-            return function.derive_function(output=blocked_sum, problem=blocks, size=size, template=template)
+        compile_sum = functools.partial(function.derive_function, problem=blocks, template=template)
 
         # The normal equations are the Gram matrix of [J, r], which has one column more than the n parameters.
         n = function.n

@@ -387,7 +387,7 @@ def _blocked_objective(
     if (block := _resize_data(declared_problem, traced_problem, variables, POINTS_PER_BLOCK)) is traced_problem:
         return None
     data = {name: getattr(function.problem_on_device, name) for name in _DATA_FIELDS}
-    return BlockedSquares(function, function.magnitude, Blocks(block, data), variables.template)
+    return BlockedSquares(function, Blocks(block, data), variables.template)
 
 
 def _resize_data(

@@ -88,11 +88,8 @@ _current_failure_log = contextvars.ContextVar[FailureLog | None]("failure_log", 
 def log_failures(*, is_probing: bool = False) -> Generator[FailureLog]:
     """Keep the first exception of the functions in this block, for callers that must not hide it."""
     log = FailureLog(is_probing, outer=_current_failure_log.get())
-    token = _current_failure_log.set(log)
-    try:
+    with _current_failure_log.set(log):
         yield log
-    finally:
-        _current_failure_log.reset(token)
 
 
 def report_failure(error: Exception, repeat_call: Callable[[], object], valid_call: Callable[[], object]) -> bool:

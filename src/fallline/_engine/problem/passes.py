@@ -7,7 +7,6 @@ only values, gradients and products with the Hessian. One pass gives the product
 import dataclasses
 import functools
 from collections.abc import Callable, Hashable, Iterator
-from typing import Protocol
 
 import equinox as eqx
 import jax
@@ -36,20 +35,10 @@ __all__ = ["PassFunction", "read_in_passes"]
 _UNIT_WEIGHT = np.ones(1)
 
 
-class _Rows(Protocol):
-    """The mean loss of some rows as a function of a flat point. Each call is one pass."""
-
-    def value(self, x: np.ndarray) -> float: ...
-
-    def value_and_gradient(self, x: np.ndarray) -> tuple[float, np.ndarray]: ...
-
-    def products(self, x: np.ndarray, vectors: np.ndarray) -> np.ndarray: ...
-
-
 class PassFunction(Numerical):
-    """The mean loss of `rows`, which is computed in the precision `dtype`."""
+    """The mean loss of `rows`, which is computed in the precision `dtype`. Each call of `rows` is one pass."""
 
-    def __init__(self, rows: _Rows, lower: np.ndarray, upper: np.ndarray, dtype: np.dtype):
+    def __init__(self, rows: _TorchRows | _StreamRows, lower: np.ndarray, upper: np.ndarray, dtype: np.dtype):
         self._rows = rows
         self._dtype = dtype
         self._last_value = b"", np.nan  # the point of the last gradient, and the value that came with it
