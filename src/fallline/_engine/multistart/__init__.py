@@ -20,6 +20,5 @@ Source: the moves carry over to any loss the birth and death of neurons (Rotskof
 
 from .rounds import Rounds
 from .solve import MAX_MINIMA, list_minima, plan_search, solve_from_starts
-from .starts import flatten_starts
 
-__all__ = ["MAX_MINIMA", "Rounds", "flatten_starts", "list_minima", "plan_search", "solve_from_starts"]
+__all__ = ["MAX_MINIMA", "Rounds", "list_minima", "plan_search", "solve_from_starts"]

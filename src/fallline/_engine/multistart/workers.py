@@ -96,14 +96,10 @@ class SentProblem:
 
     @functools.cached_property
     def _forms(self) -> ProblemForms:
-        with tolerating_trial_errors():
-            return ProblemForms(self._convert())
-
-    def _convert(self) -> HostProblem:
         with jax.enable_x64(self.has_64_bits), open_host_problem(self.spec, may_use_float64=False) as problem:
             rows = find_blocked_rows(problem)
             if rows is not None and not self.has_blocks:
                 problem = rows.join()
-            if problem.dtype == self.dtype:
-                return problem
-            return widen_problem(self.spec, problem, problem.flat_start) or problem
+            if problem.dtype != self.dtype:
+                problem = widen_problem(self.spec, problem, problem.flat_start) or problem
+            return ProblemForms(problem)
