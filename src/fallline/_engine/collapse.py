@@ -12,7 +12,6 @@ import numpy as np
 
 from ..core.errors import join_first_names
 from ..core.results.status import Ending
-from .certificate.rule import default_tolerance
 from .loop import FinalPoint, IterationMonitor
 from .problem.active_set import variable_sizes_of
 from .problem.problem import HostProblem
@@ -71,7 +70,7 @@ def _describe_collapse(problem: HostProblem, start: np.ndarray, x: np.ndarray, f
         return ""
     objective = problem.objective
     value = objective.uncounted_value(x)
-    min_gain = default_tolerance(problem.machine_epsilon) * (first_value - value)
+    min_gain = problem.tolerance * (first_value - value)
     if not 0 < min_gain < np.inf:
         return ""
 

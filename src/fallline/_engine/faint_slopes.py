@@ -6,18 +6,18 @@ directions to more digits than the Hessian has. Values at ever larger distances 
 
 import numpy as np
 
-from .certificate.rule import default_tolerance
 from .flat_directions import UnexplainedFlatness
 from .loop import Run
 from .problem.differences import Numerical
 from .problem.feasible_moves import FeasibleMoves
+from .problem.matrices import unit_diagonal_block
 from .problem.problem import HostProblem
+from .rounding import MAX_NULL_CURVATURE
 from .runaway_variables import measure_noise
 
 __all__ = ["find_faint_slope"]
 
 _MAX_EXACT_VARIABLES = 10  # An exact Hessian resolves so much more that only a search of a few calls pays.
-_MIN_CURVATURE = 1e-5  # in a Hessian with a unit diagonal; second differences err by no more
 _MAX_DIRECTIONS = 3  # A cubic has so many faint ones. A mixture of a symmetry and a faint direction is faint too.
 _PROBE_RISE = 1e-2  # relative; it is far above the noise, and the objective is still about quadratic
 _MAX_ROUNDING = 1e-3  # relative error of the value, from the rounding of the large terms at a far point
@@ -33,14 +33,14 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
     if hessian is None or not (isinstance(problem.objective.function, Numerical) or len(run.x) <= _MAX_EXACT_VARIABLES):
         return None
     is_used = (hessian.diagonal() > 0) & (problem.lower < run.x) & (run.x < problem.upper)
-    units = hessian.diagonal()[is_used] ** -0.5
-    curvatures, axes = np.linalg.eigh(units[:, None] * hessian[np.ix_(is_used, is_used)] * units)
+    units, block = unit_diagonal_block(hessian, is_used)
+    curvatures, axes = np.linalg.eigh(block)
 
     # A step along each of these rows raises the value by `rise`, unless the row is flat.
     rise = _PROBE_RISE * abs(run.value)
     rows = np.zeros((len(curvatures), len(run.x)))
-    rows[:, is_used] = (units[:, None] * axes * np.sqrt(2 * rise / np.maximum(curvatures, _MIN_CURVATURE))).T
-    curved, flat = rows[curvatures > _MIN_CURVATURE], rows[curvatures <= _MIN_CURVATURE]
+    rows[:, is_used] = (units[:, None] * axes * np.sqrt(2 * rise / np.maximum(curvatures, MAX_NULL_CURVATURE))).T
+    curved, flat = rows[curvatures > MAX_NULL_CURVATURE], rows[curvatures <= MAX_NULL_CURVATURE]
     max_steps = _MAX_ROUNDING * np.sqrt(abs(run.value) / np.abs(hessian.diagonal())) / problem.machine_epsilon
     value_at = FeasibleMoves(problem, run.x).value_if_feasible
     x, level = run.x, run.value
@@ -74,7 +74,7 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
             if gain > 0 and gain > _MIN_GAIN_IN_NOISES * measure_noise(FeasibleMoves(problem, best), best - x):
                 x, level = best, level - gain
 
-    if run.value - level <= _MIN_GAIN_IN_TOLERANCES * default_tolerance(problem.machine_epsilon) * abs(run.value):
+    if run.value - level <= _MIN_GAIN_IN_TOLERANCES * problem.tolerance * abs(run.value):
         return None
     reason = "the loss still falls along a nearly flat direction: center and scale the data"
     return UnexplainedFlatness(reason, "plateau", [x])

@@ -12,7 +12,6 @@ import numpy as np
 
 from ..core.errors import join_first_names
 from .certificate.measurements import Edge, Flatness
-from .certificate.rule import default_tolerance
 from .loop import Run
 from .problem.active_set import variable_sizes_of
 from .problem.feasible_moves import FeasibleMoves
@@ -61,11 +60,10 @@ def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -
     if start is None or flatness.curvatures is None:
         return None
     sizes = variable_sizes_of(start)
-    tolerance = default_tolerance(problem.machine_epsilon)
-    negligible = tolerance * min(abs(run.value), abs(run.first_value))
+    negligible = problem.tolerance * min(abs(run.value), abs(run.first_value))
     is_on_bound = np.isinf(flatness.curvatures) & (problem.lower < problem.upper)
     origin = np.where(is_on_bound, start, run.x)  # A bound may hold a weight at 0.
-    is_dormant = flatness.curvatures * variable_sizes_of(run.x) ** 2 <= tolerance * abs(run.value)
+    is_dormant = flatness.curvatures * variable_sizes_of(run.x) ** 2 <= problem.tolerance * abs(run.value)
     if is_dormant.any() and is_on_bound.any():
         is_dormant |= is_on_bound & (np.abs(objective.gradient(run.x)) * sizes <= negligible)
     if edge := flatness.edge:  # Behind a weight of 0, nothing could have an effect.
@@ -111,7 +109,7 @@ def find_descent_behind_hinge(problem: HostProblem, run: Run, flatness: Flatness
 
     moves = FeasibleMoves(problem, run.x)
     level = objective.value(run.x)
-    negligible = default_tolerance(problem.machine_epsilon) * abs(level)
+    negligible = problem.tolerance * abs(level)
     copies = _copy_live_variables(moves, is_dormant)
     move = _draw_move(is_dormant * variable_sizes_of(run.x))
     if any(objective.value(copy) < level - negligible for copy in copies):
@@ -161,9 +159,7 @@ def _copy_live_variables(moves: FeasibleMoves, is_dormant: np.ndarray) -> list[n
     points = [problem.clip_to_bounds(x + COPY_FRACTION * way) for way in ways]
     level = problem.objective.value(x)
     values = np.array([moves.value_if_feasible(point) for point in points])
-    has_effect = np.isfinite(values) & (
-        np.abs(values - level) > default_tolerance(problem.machine_epsilon) * abs(level)
-    )
+    has_effect = np.isfinite(values) & (np.abs(values - level) > problem.tolerance * abs(level))
     return [points[np.argmin(np.where(has_effect, values, np.inf))]] if has_effect.any() else []
 
 
@@ -202,7 +198,7 @@ def search_behind_edge(problem: HostProblem, run: Run, edge: Edge) -> list[np.nd
     The weight 0 is optimal only for the shape that its term happens to have, such as the rate b in exp(a + bt).
     """
     value_at = problem.objective.value
-    negligible = default_tolerance(problem.machine_epsilon) * abs(run.value)
+    negligible = problem.tolerance * abs(run.value)
 
     # Where several variables switch off the same term, none of them can switch it on alone.
     single_returns = (np.where(np.arange(len(run.x)) == i, edge.near_x, edge.far_x) for i in np.flatnonzero(edge.signs))
@@ -247,7 +243,7 @@ def _search_at_random(moves: FeasibleMoves, mask: np.ndarray, reach: float, seed
 @np.errstate(all="ignore")  # A run without a minimum ends near overflow.
 def is_exact_fit(problem: HostProblem, run: Run, flatness: Flatness) -> bool:
     """Return whether the value has vanished beside the first one, and beside its own terms, as tiny data have not."""
-    tolerance = default_tolerance(problem.machine_epsilon)
+    tolerance = problem.tolerance
     terms = np.inf if flatness.curvatures is None else flatness.estimate_terms(run.x).sum()
     return abs(run.value) <= min(problem.machine_epsilon * min(abs(run.first_value), 1), tolerance**2 * terms)
 

@@ -9,7 +9,6 @@ from collections.abc import Callable
 import numpy as np
 
 from .certificate.by_values.axis import MIN_FAR_POSITION, Axis
-from .certificate.rule import default_tolerance
 from .loop import Run
 from .problem.feasible_moves import FeasibleMoves
 from .problem.problem import HostProblem
@@ -37,7 +36,7 @@ def exclude_noisy_ranges(problem: HostProblem, run: Run, *, has_failed: bool) ->
     far_indices = np.flatnonzero((np.abs(x) > MIN_FAR_POSITION) & (problem.lower < problem.upper))
     value = run.value
     value_scale = np.fmin(abs(value), abs(run.first_value))  # The last value may be mostly noise.
-    negligible = default_tolerance(problem.machine_epsilon) * value_scale
+    negligible = problem.tolerance * value_scale
 
     num_quiet = 0
     for index in far_indices[np.argsort(-np.abs(x[far_indices]))].tolist():

@@ -8,7 +8,6 @@ import numpy as np
 from ..core.results.certificate import Verdict
 from ..core.results.status import Ending
 from .certificate.examine import ExaminedPoint
-from .certificate.rule import default_tolerance
 from .collapse import explain_failure_by_collapse
 from .growing_samples import MIN_BLOCKS
 from .loop import Run
@@ -129,7 +128,7 @@ class Restarts:
     def _search_flat_line(self, run: Run, direction: np.ndarray | None, known_changes: list[float]) -> list[np.ndarray]:
         """Return a lower point on either side, if there is one. A restart on the rising side of x³ only comes back."""
         value_at = FeasibleMoves(self.problem, run.x).value_if_feasible
-        min_decrease = default_tolerance(self.problem.machine_epsilon) * abs(run.value)
+        min_decrease = self.problem.tolerance * abs(run.value)
         for index, point in enumerate(self._points_on_line(run.x, direction)):
             change = known_changes[index] if index < len(known_changes) else value_at(point) - run.value
             if change < -min_decrease:

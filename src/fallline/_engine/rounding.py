@@ -7,11 +7,13 @@ from jaxtyping import Array
 
 __all__ = [
     "LANCZOS_STEP_ERROR_IN_EPSILONS",
+    "MAX_NULL_CURVATURE",
     "MIN_RESOLVED_STEP",
     "NEAR_UNDERFLOW",
     "POINT_ERROR_IN_EPSILONS",
     "RESOLUTION_IN_EPSILONS",
     "SUM_ERROR_IN_EPSILONS",
+    "default_tolerance",
     "underflow_level",
     "vanishing_level",
 ]
@@ -25,8 +27,14 @@ POINT_ERROR_IN_EPSILONS = 30
 
 RESOLUTION_IN_EPSILONS = 100  # A shorter length, relative to the point, is lost in rounding.
 MIN_RESOLVED_STEP = 1e-9  # relative length of Newton's step below which differences give no more digits
+MAX_NULL_CURVATURE = 1e-5  # in a Hessian with a unit diagonal; second differences err by no more
 LANCZOS_STEP_ERROR_IN_EPSILONS = 10  # the error that each step adds to a Ritz value, relative to ‖H‖
 NEAR_UNDERFLOW = 1e-140  # a tiny value: steps stall from about 1e-153 on, where the squares of derivatives underflow
+
+
+def default_tolerance(eps: float) -> float:
+    """Return the relative gain that counts as none: 1e-6, or the rounding error of a long sum if that is more."""
+    return max(1e-6, 1e3 * eps)
 
 
 def underflow_level(dtype: np.dtype[np.floating]) -> float:

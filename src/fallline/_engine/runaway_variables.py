@@ -12,11 +12,11 @@ import numpy as np
 
 from ..core.results.status import Ending
 from .certificate.measurements import Flatness
-from .certificate.rule import default_tolerance
 from .flat_directions import MIN_GROWTH, UnexplainedFlatness, join_names
 from .loop import Run
 from .problem.active_set import variable_sizes_of
 from .problem.feasible_moves import FeasibleMoves
+from .problem.matrices import unit_diagonal_block
 from .problem.problem import HostProblem
 
 __all__ = ["MIN_FLOAT32_GROWTH", "find_runaway_variables", "is_still_in_valley", "measure_noise"]
@@ -76,8 +76,7 @@ class _Profile:
         yield self.has_grown * x
         if self.hessian is not None:
             follows = ~self.is_leader & (self.hessian.diagonal() > 0)
-            units = self.hessian.diagonal()[follows] ** -0.5
-            block = units[:, None] * self.hessian[np.ix_(follows, follows)] * units
+            units, block = unit_diagonal_block(self.hessian, follows)
             rates = self.is_leader.astype(float)
             rates[follows] = -units * np.linalg.lstsq(block, units * self.hessian[follows, self.leader])[0]
             yield x[self.leader] * rates
@@ -100,7 +99,7 @@ class _Profile:
         problem = self.problem
         x = problem.clip_to_bounds(x)
         end = self.descend(problem.with_fixed_variables(self.is_leader, x), x)
-        is_feasible = problem.infeasibility(end.x) <= default_tolerance(problem.machine_epsilon)
+        is_feasible = problem.infeasibility(end.x) <= problem.tolerance
         has_descended = end.status.ending in (Ending.CONVERGED, Ending.STEP_LIMIT)  # Such a valley is slow to follow.
         rise = end.value - self.run.value if is_feasible and has_descended else np.nan
         self.floors.append(_Floor(factor, end.x, rise))
@@ -120,7 +119,6 @@ def find_runaway_variables(
     if not has_grown.any():
         return None
     reason = f"the loss levels off as {join_names(problem, has_grown)} run away: bound them, or start elsewhere"
-    tolerance = default_tolerance(problem.machine_epsilon)
     terms = flatness.estimate_terms(run.x)
 
     # Terms that exceed the data by all digits cancel, and their noise hides the slope of the floor.
@@ -128,14 +126,14 @@ def find_runaway_variables(
     if np.finfo(float).eps * terms[has_grown].max() > abs(problem.objective.value(zeros)) + abs(run.value):
         from_zeros = descend(problem, zeros)
         is_lower = from_zeros.value < run.value - _MAX_NOISE * abs(run.value)
-        if is_lower and problem.infeasibility(from_zeros.x) <= tolerance:
+        if is_lower and problem.infeasibility(from_zeros.x) <= problem.tolerance:
             return UnexplainedFlatness(reason, "asymptote", [zeros])
 
     # Smaller terms leave noise too, above all if a part of the loss is computed in float32. A move that leaves the
     # valley may change the value so fast that it passes for noise.
     moves = FeasibleMoves(problem, run.x)
     noise = np.fmin(measure_noise(moves, has_grown * run.x), measure_noise(moves, run.x))
-    negligible = tolerance * abs(run.value) + (4 * noise if noise < _MAX_NOISE * abs(run.value) else 0)
+    negligible = problem.tolerance * abs(run.value) + (4 * noise if noise < _MAX_NOISE * abs(run.value) else 0)
 
     # The variable that has grown most may be an offset that the data determine.
     num_grown = np.count_nonzero(has_grown)
@@ -172,7 +170,7 @@ def _search_profile(profile: _Profile, decades: int, negligible: float) -> np.nd
 
     # A descent stalls in noise some way above the floor, so a slight rise outward proves no minimum.
     size = abs(profile.run.value)
-    is_noisy = negligible > (_MAX_VALLEY_GAIN + default_tolerance(profile.problem.machine_epsilon)) * size
+    is_noisy = negligible > (_MAX_VALLEY_GAIN + profile.problem.tolerance) * size
     falls_outward = is_noisy and outward_rise <= jumped.rise <= _MAX_NOISE * size
     if outward_rise > negligible:
         outward_rise = profile.walk(end, 2.0, negligible).rise

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from .account import count_work
-from .certificate.rule import default_tolerance, is_step_short
+from .certificate.rule import is_step_short
 from .plan import MAX_DENSE_SPECTRUM_SIZE, keeps_dense_inverse
 from .problem.problem import HostProblem
 
@@ -70,7 +70,7 @@ def _is_within_tolerance(problem: HostProblem, values: Sequence[float], step: np
     # A certificate needs the minimum to be nearer than any kink, and the last steps of BFGS converge quickly.
     if not problem.objective.function.is_smooth and keeps_dense_inverse(problem):
         return False
-    tolerance = default_tolerance(problem.machine_epsilon)
+    tolerance = problem.tolerance
     window = max(_MIN_TOLERANCE_WINDOW, len(values) // 10)
     is_decrease_small = recent_decrease(values, window) <= _TOLERANCE_MARGIN * tolerance * value_scale(values)
     needs_lanczos = len(x) > MAX_DENSE_SPECTRUM_SIZE and problem.objective.function.num_blocks == 1

@@ -6,7 +6,6 @@ from typing import NamedTuple
 from ..core.results.certificate import Certificate, Verdict
 from ..core.results.status import Ending
 from .certificate.measurements import Edge
-from .certificate.rule import default_tolerance
 from .collapse import explain_failure_by_collapse
 from .loop import Run
 from .problem.active_set import ActiveSetModel
@@ -68,10 +67,9 @@ def choose_attempt(first: Solved, second: Solved, problem: HostProblem) -> Solve
         return first
     if second.termination is Ending.CONVERGED or first.termination is Ending.DIVERGED:
         return second
-    tolerance = default_tolerance(problem.machine_epsilon)
 
     def rank(run: Run) -> tuple[float, float]:
-        return max(problem.infeasibility(run.x), tolerance), run.value
+        return max(problem.infeasibility(run.x), problem.tolerance), run.value
 
     if rank(first.run) < rank(second.run):
         status = dataclasses.replace(second.run.status, cause="the point is the end of the first algorithm")
@@ -89,7 +87,7 @@ def mark_if_infeasible(run: Run, problem: HostProblem) -> Run:
     """Return a run without a certificate, which has not converged if it violates the constraints."""
     if run.status.ending is not Ending.CONVERGED:
         return run
-    if problem.infeasibility(run.x) <= default_tolerance(problem.machine_epsilon):
+    if problem.infeasibility(run.x) <= problem.tolerance:
         return run
     ending = Ending.UNCERTIFIED if _began_feasible(run, problem) else Ending.INFEASIBLE
     return run.with_ending(ending, "the last point violates the constraints")

@@ -20,7 +20,6 @@ from .certificate.budget import RunSummary
 from .certificate.examine import ExaminedPoint, certify_point
 from .certificate.limits import CertificateLimits
 from .certificate.measurements import Flatness
-from .certificate.rule import default_tolerance
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .constrained.augmented_lagrangian import descend_under_constraints
 from .constrained.barrier_host import barrier_on_host
@@ -439,7 +438,7 @@ class DefaultSolver:
         if continued_run.status.ending is Ending.STEP_LIMIT and continued_run.steps < self.steps:
             continued_run = continued_run.with_ending(Ending.CONVERGED)
 
-        tolerance = default_tolerance(problem.machine_epsilon)
+        tolerance = problem.tolerance
         if problem.infeasibility(continued_run.x) > tolerance:
             return None
         began_infeasible = problem.infeasibility(run.x) > tolerance

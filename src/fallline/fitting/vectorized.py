@@ -16,8 +16,9 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._engine.certificate.rule import default_tolerance, is_nondegenerate_minimum
+from .._engine.certificate.rule import is_nondegenerate_minimum
 from .._engine.problem.objectives import GEODESIC_PROBE_FRACTION, MIN_ENTRIES_FOR_GRAM
+from .._engine.rounding import default_tolerance
 from .._engine.trust_region.batched import NormalEquations, trust_region_in_batch
 from .._engine.trust_region.step import Box
 from ..core.compilation._bounded_jit import BoundedCacheJit

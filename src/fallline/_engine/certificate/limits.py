@@ -14,7 +14,7 @@ from ...core.errors import check_count, check_fraction, check_positive
 from ...core.running._job import check_interruption, current_team
 from ...core.running.progress import ProgressBar, check_progress_option, deferring_interrupts
 from ...core.running.setup import as_random_key
-from .rule import default_tolerance
+from ..rounding import default_tolerance
 
 __all__ = ["CertificateLimits", "ExaminationStopped", "ProgressCallback"]
 

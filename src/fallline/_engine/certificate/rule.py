@@ -33,7 +33,6 @@ __all__ = [
     "Evidence",
     "check_lower_bound",
     "classify_face",
-    "default_tolerance",
     "describe_saddle",
     "is_gain_negligible",
     "is_violation_small",
@@ -49,11 +48,6 @@ Numbers = np.ndarray | Array | float
 
 
 # ---- thresholds --------------------------------------------------------------------------------------
-
-
-def default_tolerance(eps: float) -> float:
-    """The relative gain that counts as none: 1e-6, or the rounding error of a long sum where that is more."""
-    return max(1e-6, 1e3 * eps)
 
 
 def is_gain_negligible(gain: Numbers, value: Numbers, tolerance: float, errors: Numbers = 0.0) -> np.ndarray | Array:

@@ -19,7 +19,6 @@ import numpy as np
 
 from ...core.results.status import Ending
 from ...parts._quasi_newton import DenseInverse, Point
-from ..certificate.rule import default_tolerance
 from ..collapse import end_if_collapsed
 from ..costly_hessian import build_quasi_newton, can_finish_by_newton, is_progress_poor, limit_detection, work_so_far
 from ..kinks.method import solve_with_kinks
@@ -235,7 +234,7 @@ class _MethodOfMultipliers:
             return
 
         multipliers = self.lagrangian.updated_multipliers(x)
-        max_final_violation = _FINAL_VIOLATION_FRACTION * default_tolerance(self.problem.machine_epsilon) ** 0.5
+        max_final_violation = _FINAL_VIOLATION_FRACTION * self.problem.tolerance**0.5
         min_decrease = _MIN_ROUND_DECREASE * (self.penalties @ violations**2)
         is_settled = not has_moved or has_settled(self.problem, self.values, previous_x, x)
         if is_settled and violations.max() <= max_final_violation:

@@ -10,7 +10,6 @@ import numpy as np
 
 from ...core.results.status import Ending
 from ...parts._quasi_newton import LimitedInverse, Point, QuasiNewton
-from ..certificate.rule import default_tolerance
 from ..loop import FinalPoint, IterationMonitor
 from ..problem.active_set import variable_sizes_of
 from ..problem.problem import Constraints, HostProblem
@@ -66,7 +65,7 @@ def restore_feasibility(
         project=problem.clip_to_bounds,
         is_free=lambda x, _: (problem.lower < x) & (x < problem.upper),
     )
-    target = _RESTORED_FRACTION * default_tolerance(problem.machine_epsilon)
+    target = _RESTORED_FRACTION * problem.tolerance
     point = Point(x, method.value(x), method.gradient(x))
     for _ in range(_MAX_RESTORATION_STEPS):
         if np.abs(distances(point.x)).max() <= target:
@@ -125,7 +124,7 @@ class _BestPoint:
     def _measure_distance(self, x: np.ndarray) -> float:
         """Return the largest distance from a constraint, or 0 if that is within a certificate's tolerance."""
         distance = float(np.max(np.abs(self._constraints.excess(x)) / self.scales))
-        return 0.0 if distance <= default_tolerance(self.monitor.problem.machine_epsilon) else distance
+        return 0.0 if distance <= self.monitor.problem.tolerance else distance
 
     def offer(self, x: np.ndarray, metrics: np.ndarray) -> None:
         """Keep a point with its value, stationarity and infeasibility, if it is nearer to feasible, or else lower."""

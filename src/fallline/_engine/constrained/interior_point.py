@@ -37,7 +37,8 @@ from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls
 from ...core.running.chunk import select_tree
 from ...core.running.stopping import StoppingRule
-from ..certificate.rule import default_tolerance, is_gain_negligible, is_step_short
+from ..certificate.rule import is_gain_negligible, is_step_short
+from ..rounding import default_tolerance
 from ..trust_region.step import reported_radius
 from .batched_cond import step_where
 from .interior_point_state import (

@@ -8,8 +8,7 @@ from jaxtyping import Array, Bool, Float, Int, PyTree
 from ...core.algorithms.solver import State
 from ...core.arrays import trees
 from ...core.objectives.constrained import Constrained
-from ..certificate.rule import default_tolerance
-from ..rounding import vanishing_level
+from ..rounding import default_tolerance, vanishing_level
 
 __all__ = [
     "Bounds",

@@ -10,7 +10,7 @@ from jaxtyping import Array, Bool, Float, PyTree
 from ...core.arrays import trees
 from ...core.objectives.constrained import Constrained
 from ...core.objectives.problem import Problem
-from ..certificate.rule import default_tolerance
+from ..rounding import default_tolerance
 from ..trust_region.step import VALUE_ROUNDINGS, Box
 from .interior_point_state import Bounds, InteriorPointState
 

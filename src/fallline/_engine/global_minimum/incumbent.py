@@ -7,7 +7,6 @@ import numpy as np
 from ...core.results.certificate import Certificate
 from ...core.results.status import NO_STOPPING_RULE, Ending, Status
 from ...core.running.progress import compile_clock
-from ..certificate.rule import default_tolerance
 from ..loop import Run, metric_names_of
 from ..multistart import list_minima
 from ..solved import Solved
@@ -69,9 +68,7 @@ class Incumbent:
         if not np.isfinite(run.value):
             return
 
-        tolerance = max(
-            _FEASIBILITY_FRACTION * default_tolerance(problem.machine_epsilon), 10 * problem.machine_epsilon
-        )
+        tolerance = max(_FEASIBILITY_FRACTION * problem.tolerance, 10 * problem.machine_epsilon)
         if problem.infeasibility(run.x) <= tolerance:
             self._feasible_results.append(result)
             self.keep_if_lower(run.x, run.value)

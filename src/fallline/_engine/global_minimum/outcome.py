@@ -7,7 +7,6 @@ import numpy as np
 from ...core.results._proof import Proof
 from ...core.results.certificate import Certificate, Verdict
 from ...core.results.status import NO_STOPPING_RULE, Ending
-from ..certificate.rule import default_tolerance
 from ..certificate.verdict import PROVED_LOWEST
 from ..solved import Solved
 from ..solver import DefaultSolver
@@ -51,7 +50,7 @@ def _inconclusive_certificate(solver: DefaultSolver, best_result: Solved) -> Cer
         value=run.value,
         gradient_norm=np.nan,
         gradient_scale=np.nan,
-        tolerance=default_tolerance(problem.machine_epsilon),
+        tolerance=problem.tolerance,
         dimension=len(run.x),
     )
 

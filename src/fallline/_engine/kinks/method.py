@@ -18,11 +18,11 @@ from ...core.results.status import Ending
 from ...core.tracing._slope_sets import SubgradientSet
 from ..certificate.by_factorization.on_kinks import measure_on_kinks
 from ..certificate.limits import CertificateLimits
-from ..certificate.rule import default_tolerance
 from ..loop import HostMethod, IterationMonitor, RunOptions
 from ..problem.active_set import variable_sizes_of
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.problem import HostProblem, relative_violations_of
+from ..rounding import default_tolerance
 from ..trust_region.host import trust_region_on_host
 from .face import locate_kinks
 from .penalized import AugmentedLagrangian, add_proximal_term, move_constraints_to_objective

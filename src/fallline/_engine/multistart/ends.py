@@ -7,7 +7,6 @@ from typing import NamedTuple
 import numpy as np
 
 from ...core.results.status import Ending
-from ..certificate.rule import default_tolerance
 from ..collapse import explain_failure_by_collapse
 from ..loop import Run, metric_names_of
 from ..named_arrays import NamedArrays, extract_section, join_sections
@@ -104,7 +103,7 @@ def end_of_run(problem: HostProblem, run: Run) -> End:
     metrics = np.array([run.measures[name] for name in metric_names_of(problem)], np.float64)
     if run.status.ending is Ending.DIVERGED or not np.isfinite(metrics).all():
         kind = EndKind.DIVERGED
-    elif not problem.infeasibility(run.x) <= default_tolerance(problem.machine_epsilon):
+    elif not problem.infeasibility(run.x) <= problem.tolerance:
         kind = EndKind.INFEASIBLE
     else:
         kind = EndKind.SETTLED if run.status.ending is Ending.CONVERGED else EndKind.UNFINISHED

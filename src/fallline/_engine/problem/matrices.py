@@ -22,6 +22,7 @@ __all__ = [
     "stacked",
     "submatrix",
     "summed",
+    "unit_diagonal_block",
 ]
 
 type Matrix = Any  # a NumPy array with two axes, or a sparse array of SciPy's
@@ -71,6 +72,12 @@ def submatrix(a: Matrix, rows: np.ndarray | None, columns: np.ndarray | None) ->
     if columns is not None and not columns.all():
         a = a[:, columns] if is_dense(a) else as_csr(a)[:, np.flatnonzero(columns)]
     return a
+
+
+def unit_diagonal_block(a: np.ndarray, mask: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the units that give the masked block of a symmetric matrix a unit diagonal, and the block in them."""
+    units = a.diagonal()[mask] ** -0.5
+    return units, units[:, None] * a[np.ix_(mask, mask)] * units
 
 
 def plus_diagonal(a: Matrix, diagonal: np.ndarray | float) -> Matrix:

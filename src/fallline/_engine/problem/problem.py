@@ -19,6 +19,7 @@ from ...core.objectives.prepared import PreparedProblem
 from ...core.results.calls import Calls
 from ...core.tracing._affine import has_constant_derivative
 from ..named_arrays import NamedArrays, extract_section, join_sections
+from ..rounding import default_tolerance
 from .functions import Function, Stacked
 from .matrices import Matrix
 from .objectives import Scalar
@@ -160,6 +161,11 @@ class HostProblem:
     def machine_epsilon(self) -> float:
         """The machine epsilon of that precision."""
         return float(np.finfo(self.dtype).eps)
+
+    @property
+    def tolerance(self) -> float:
+        """The relative gain or violation that counts as none in that precision."""
+        return default_tolerance(self.machine_epsilon)
 
     @functools.cached_property
     def is_bounded(self) -> bool:

@@ -18,10 +18,10 @@ from ...core.results.calls import Calls
 from ...core.running.chunk import select_tree
 from ...core.running.stopping import StoppingRule
 from ...parts.linalg import leading_eigenvector
-from ..certificate.rule import default_tolerance, is_gain_negligible, is_step_short
+from ..certificate.rule import is_gain_negligible, is_step_short
 from ..constrained.batched_cond import step_where
 from ..problem.functions import MAX_DENSE_VARIABLES
-from ..rounding import POINT_ERROR_IN_EPSILONS
+from ..rounding import POINT_ERROR_IN_EPSILONS, default_tolerance
 from .spectral import Model, newton_model, spectral_step
 from .step import Box, Iterate, TrialStep, accept_or_reject_step, reported_radius
 from .truncated import equilibrating_scale, truncated_cg_step

@@ -14,9 +14,10 @@ from ...core.results.certificate import Verdict
 from ...core.results.status import Ending
 from ...core.running._job import current_stop_reason
 from ..answer import Answer, RoundedPoint
-from ..certificate.rule import default_tolerance, is_step_short
+from ..certificate.rule import is_step_short
 from ..problem.interacting_rows import join_like
 from ..problem.problem import HostProblem
+from ..rounding import default_tolerance
 from ..solver import DefaultSolver
 
 __all__ = ["choose_after_rounding", "name_precision_if_doubtful"]

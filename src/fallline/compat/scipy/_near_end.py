@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 from scipy.optimize import Bounds
 
-from ..._engine.certificate.rule import default_tolerance
 from ..._engine.constrained.multipliers import estimate_multipliers, move_onto_nearby_bounds
 from ..._engine.loop import IterationMonitor
 from ..._engine.problem.active_set import ActiveSetModel, variable_sizes_of
@@ -37,7 +36,7 @@ def refine_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMoni
 
     Return the last Lagrange multipliers, or None without constraints.
     """
-    tolerance = default_tolerance(problem.machine_epsilon)
+    tolerance = problem.tolerance
     has_constraints = problem.constraints is not None
     x = move_onto_nearby_bounds(problem, x)
     multipliers = estimate_multipliers(problem, x, tolerance) if has_constraints else None

@@ -170,7 +170,8 @@ def report_remaining_gain(examination: Examination, gain: float) -> Finding:
     measurements = examination.measurements
 
     # The gain grows with the square of the gradient. This gives the norm at which the gain would be negligible.
-    negligible_gain = max(tolerance * abs(examination.value), examination.rise_from_rounding(3))
+    rounding_rise = examination.rise_from_rounding(_SMALL_POINT_ERROR_IN_EPSILONS)
+    negligible_gain = max(tolerance * abs(examination.value), rounding_rise)
     negligible_norm = measurements.gradient_norm * min(np.sqrt(negligible_gain / gain), 1)
     measurements.gradient_scale = min(float(negligible_norm / tolerance), measurements.gradient_scale)
 

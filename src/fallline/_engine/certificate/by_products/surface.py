@@ -13,7 +13,6 @@ from ...problem.linearization import Linearization, Slacks
 from ...problem.matrices import dense, submatrix, summed
 from ...problem.problem import HostProblem, counted_sizes_of
 from ...rounding import SUM_ERROR_IN_EPSILONS
-from ..rule import default_tolerance
 from .face import Face, Product, deflate
 
 __all__ = ["Surface", "find_surface"]
@@ -177,7 +176,7 @@ def find_surface(problem: HostProblem, point: Linearization, multipliers: np.nda
     if multipliers is None and sum(point.jacobian.shape) <= MAX_SMALL_PROBLEM_SIZE:
         return Surface(problem, point.x, *_fit_active_set(point, problem.machine_epsilon))
     if multipliers is None:
-        multipliers = estimate_multipliers(problem, point.x, default_tolerance(problem.machine_epsilon))
+        multipliers = estimate_multipliers(problem, point.x, problem.tolerance)
 
     # A multiplier's sign points `toward` a lower or upper limit. Drop it if that is infinite, or a bound not reached.
     has_limit = np.isfinite(point.constraint_slacks.toward(multipliers))

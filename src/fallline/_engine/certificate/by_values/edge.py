@@ -16,7 +16,6 @@ from ...problem.feasible_moves import FeasibleMoves
 from ...problem.problem import HostProblem
 from ..budget import Budget
 from ..measurements import Edge, Finding, Flatness, LowerPoint, Measurements, Shape
-from ..rule import default_tolerance
 from .axis import MIN_FAR_POSITION, Axis, Stretch
 
 __all__ = ["describe_edge", "find_edge"]
@@ -253,7 +252,7 @@ def _join_escapes(escapes: list[_Escape], others: list[int], start: np.ndarray, 
 
     # A change that is small only beside the first value must lead to 0, since every change of tiny data is that small.
     terms = flatness.estimate_terms(x).sum()
-    tolerance = default_tolerance(problem.machine_epsilon)
+    tolerance = problem.tolerance
     is_zero = abs(limit) <= max(_MAX_ZERO_FRACTION * abs(axis.value), tolerance**2 * terms)
     if not abs(limit - axis.value) <= (max_change if is_zero else len(escapes) * tolerance * abs(axis.value)):
         return None

@@ -15,7 +15,6 @@ from ...problem.problem import Constraints, HostProblem, relative_violations_of
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..kkt.cones import normalize_rows
 from ..measurements import LowerPoint, Measurements
-from ..rule import default_tolerance
 
 __all__ = ["CLEAR_DECREASE_FACTOR", "FeasibleRay", "Neighborhood"]
 
@@ -206,7 +205,7 @@ class Neighborhood:
         far_point = problem.clip_to_bounds(self.x + factor * (point - self.x))
         jacobian = keep_finite(dense(self.constraints.function.jacobian(far_point)))
         block = normalize_rows(jacobian[rows] * self.length_scales)[:, columns]
-        return int(np.sum(np.linalg.svdvals(block) > default_tolerance(problem.machine_epsilon)))
+        return int(np.sum(np.linalg.svdvals(block) > problem.tolerance))
 
     def _relative_distance_to(self, point: np.ndarray) -> float:
         return float(np.nanmax(np.abs(point - self.x) / self.length_scales))

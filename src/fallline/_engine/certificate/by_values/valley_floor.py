@@ -11,8 +11,9 @@ import numpy as np
 
 from ...problem.active_set import ActiveSetModel, variable_sizes_of
 from ...problem.differences import Numerical
-from ...problem.matrices import dense
+from ...problem.matrices import dense, unit_diagonal_block
 from ...problem.problem import HostProblem
+from ...rounding import MAX_NULL_CURVATURE
 from ..measurements import FreeHessian, Measurements
 
 __all__ = ["find_dense_hessian", "list_valley_floors"]
@@ -23,7 +24,6 @@ _FREE_INWARD_FRACTION = 0.5  # of the direction; the loss must leave its limit b
 
 # Eigenvalues of the Hessian with a unit diagonal, relative to the largest.
 _NULL_CURVATURE = 1e-8  # smaller ones are errors, whose ratios mean nothing
-_MAX_NULL_CURVATURE = 1e-5  # second differences err by no more
 _MIN_METRIC_SCALE = 1e-13  # smaller eigenvalues of an exact Hessian are rounding errors
 _ORIGIN_FRACTION = 1e-6  # of the point; it brings the margins of all rows to about 1 or less
 
@@ -123,8 +123,8 @@ def _split_point(
         return None
 
     # The columns of the basis are orthonormal in the metric.
-    units = metric.diagonal()[may_move] ** -0.5
-    scales, axes = np.linalg.eigh(units[:, None] * metric[np.ix_(may_move, may_move)] * units)
+    units, block = unit_diagonal_block(metric, may_move)
+    scales, axes = np.linalg.eigh(block)
     is_kept = np.abs(scales) > _MIN_METRIC_SCALE
     lengths = np.sqrt(np.abs(scales[is_kept]))
     axes = axes[:, is_kept]
@@ -173,5 +173,5 @@ def _count_null_eigenvalues(eigenvalues: np.ndarray) -> int:
         return 0
     error = max(_NULL_CURVATURE, -eigenvalues[0] / eigenvalues[-1])
     curvatures = np.maximum(eigenvalues / eigenvalues[-1], error)
-    gaps = np.where(curvatures[:-1] <= _MAX_NULL_CURVATURE, curvatures[1:] / curvatures[:-1], 0)
+    gaps = np.where(curvatures[:-1] <= MAX_NULL_CURVATURE, curvatures[1:] / curvatures[:-1], 0)
     return int(np.argmax(gaps)) + 1 if gaps.any() else 0

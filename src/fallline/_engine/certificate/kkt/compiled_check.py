@@ -13,8 +13,8 @@ from jaxtyping import Array
 
 from ....core.arrays import trees
 from ...constrained.interior_point_state import InteriorPointState, Point
-from ...rounding import SUM_ERROR_IN_EPSILONS
-from ..rule import default_tolerance, is_gain_negligible, is_violation_small
+from ...rounding import SUM_ERROR_IN_EPSILONS, default_tolerance
+from ..rule import is_gain_negligible, is_violation_small
 
 __all__ = ["meets_first_order_conditions"]
 

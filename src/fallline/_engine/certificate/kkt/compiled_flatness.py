@@ -14,12 +14,12 @@ from ....core.tracing.pieces import Pieces
 from ....core.tracing.smoothness import find_nonsmooth_operations
 from ...flat_directions import COPY_FRACTION, MIN_GROWTH, MIN_TERM_GAIN
 from ...problem.functions import MAX_DENSE_VARIABLES
+from ...rounding import default_tolerance
 from ...runaway_variables import MIN_FLOAT32_GROWTH
 from ...trust_region.compiled import TracedOracle, TrustRegionState
 from ...trust_region.flat_subspace import model_flat_subspace
 from ...trust_region.step import VALUE_ROUNDINGS, Box
 from ...wrong_units import MAX_SCALINGS, Ends, Scaling, find_level_scalings, max_decades
-from ..rule import default_tolerance
 from .compiled_valley import Valley, descend_valley
 
 __all__ = ["has_unexplained_flatness"]

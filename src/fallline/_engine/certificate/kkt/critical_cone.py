@@ -10,7 +10,6 @@ from ...problem.linearization import ActiveLimits, Linearization, keep_finite, l
 from ...problem.matrices import dense, equilibrated, scaled
 from ...problem.problem import HostProblem
 from ...rounding import POINT_ERROR_IN_EPSILONS
-from ..rule import default_tolerance
 from .cones import CurvatureRay, find_implicit_equations, find_min_curvature_in_cone, null_space
 
 __all__ = ["CriticalCone", "build_critical_cone"]
@@ -44,7 +43,7 @@ def build_critical_cone(
     lengths = denoised.choose_lengths_with_curvature(hessian_terms)
 
     # A constraint whose gradient is 0 restricts no direction. The limits are numbered with the bounds first.
-    tolerance = default_tolerance(problem.machine_epsilon)
+    tolerance = problem.tolerance
     has_gradient = np.append(np.ones(len(lengths), bool), denoised.jacobian.any(axis=1))
     active_limits = point.find_active_limits(lengths, tolerance, is_held)
     active_limits = active_limits.select(has_gradient[active_limits.indices])
@@ -106,7 +105,7 @@ class CriticalCone:
         axes = coordinates.axes / coordinates.lengths[:, None]
         axis_norms = np.linalg.norm(axes, axis=0)
         cosines = normals @ axes / np.outer(np.linalg.norm(normals, axis=1), axis_norms)
-        is_nonzero = is_free & (np.abs(cosines) > default_tolerance(coordinates.problem.machine_epsilon))
+        is_nonzero = is_free & (np.abs(cosines) > coordinates.problem.tolerance)
         rows = np.where(is_nonzero, cosines, 0)[is_nonzero.any(axis=1)]
 
         # Inequalities that oppose each other, such as z₁ ≥ 0 and −z₁ ≥ 0, act as equations.

@@ -7,7 +7,7 @@ from ...problem.functions import MAX_DENSE_VARIABLES
 from ...problem.linearization import Slacks
 from ...problem.matrices import Matrix, dense, submatrix
 from ...problem.problem import relative_violations_of
-from ..rule import default_tolerance
+from ...rounding import default_tolerance
 
 __all__ = ["Feasibility"]
 

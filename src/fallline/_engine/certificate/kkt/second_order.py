@@ -17,7 +17,7 @@ from ..budget import Budget
 from ..by_factorization.factorization import measure_by_factorization
 from ..by_values.witness import find_witness, has_witness, refute
 from ..measurements import Finding, Measurements, Shape
-from ..rule import AT_VERTEX, MAX_HESSIAN_CHANGE, ON_CONE, default_tolerance, describe_saddle, is_step_short
+from ..rule import AT_VERTEX, MAX_HESSIAN_CHANGE, ON_CONE, describe_saddle, is_step_short
 from .critical_cone import CriticalCone, build_critical_cone
 from .first_order import FirstOrderCheck
 
@@ -157,7 +157,7 @@ def _is_minimum_on_whole_cone(measurements: Measurements, cone: CriticalCone) ->
     # That proof's error bound does not allow for cancellation between the curvatures of objective and constraints.
     coordinates = cone.coordinates
     may_cancel = cone.dimension > 0 and coordinates.constraint_hessian.any()
-    max_error = default_tolerance(coordinates.problem.machine_epsilon) * max_absolute_row_sum(coordinates.hessian_terms)
+    max_error = coordinates.problem.tolerance * max_absolute_row_sum(coordinates.hessian_terms)
     exceeds_error = measurements.product_error == 0 and (measurements.lower or 0) > max_error
     return measurements.on_face.is_minimum and is_contained and (exceeds_error or not may_cancel)
 
