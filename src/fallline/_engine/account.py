@@ -35,11 +35,10 @@ def logging_stage(problem: HostProblem, name: str) -> Generator[None]:
         return
     earlier_calls = problem.count_calls()
     start_time = time.perf_counter()
-    token = _is_in_stage.set(True)
     try:
-        yield
+        with _is_in_stage.set(True):
+            yield
     finally:
-        _is_in_stage.reset(token)
         calls = problem.count_calls() - earlier_calls
         counts = ", ".join(f"{oracle} {count}" for oracle, count in sorted(calls.items())) or "no calls"
         seconds = time.perf_counter() - start_time

@@ -32,12 +32,8 @@ def allows_nonfinite[**P, R](function: Callable[P, R]) -> Callable[P, R]:
         user_settings = bool(jax.debug_nans.value), bool(jax.debug_infs.value)
         if not any(user_settings):
             return function(*args, **kwargs)
-        token = _user_debug_flags.set(user_settings)
-        try:
-            with jax.debug_nans(False), jax.debug_infs(False):
-                return function(*args, **kwargs)
-        finally:
-            _user_debug_flags.reset(token)
+        with _user_debug_flags.set(user_settings), jax.debug_nans(False), jax.debug_infs(False):
+            return function(*args, **kwargs)
 
     return call
 

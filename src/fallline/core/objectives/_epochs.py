@@ -53,11 +53,8 @@ def _hash[Integers: (np.ndarray, Array)](words: Integers) -> Integers:
 @contextlib.contextmanager
 def visiting_epochs(step_key: Array | None, step: Array, run_key: Array) -> Generator[None]:
     """Trace a step in which the minibatch of the step's own key is the next one of the epochs."""
-    token = _current_step.set((step_key, step, run_key))
-    try:
+    with _current_step.set((step_key, step, run_key)):
         yield
-    finally:
-        _current_step.reset(token)
 
 
 def draw_rows(key: Array, batch_size: int, num_rows: int) -> Array:

@@ -117,8 +117,5 @@ def warn_if_diverged(status: Status) -> None:
 @contextmanager
 def suppress_divergence_warnings() -> Generator[None]:
     """Runs in this block may diverge without a warning: the caller tries again, or reports that itself."""
-    token = _is_trial.set(True)
-    try:
+    with _is_trial.set(True):
         yield
-    finally:
-        _is_trial.reset(token)

@@ -96,8 +96,5 @@ def _was_interrupt_obeyed(handler: _InterruptHandler, has_stopped: Callable[[], 
 @contextmanager
 def raising_interrupts() -> Generator[None]:
     """Leave Ctrl-C to Python in this block, for functions that stand in for those of another library."""
-    token = _is_deferring_disabled.set(True)
-    try:
+    with _is_deferring_disabled.set(True):
         yield
-    finally:
-        _is_deferring_disabled.reset(token)

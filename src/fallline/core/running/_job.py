@@ -149,11 +149,8 @@ class Job:
 @contextmanager
 def set_job(job: Job | None) -> Generator[None]:
     """Make this the job of the loops in a block; with None each of them has its own."""
-    token = _current_job.set(job)
-    try:
+    with _current_job.set(job):
         yield
-    finally:
-        _current_job.reset(token)
 
 
 @contextmanager

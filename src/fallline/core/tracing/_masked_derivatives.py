@@ -26,11 +26,8 @@ _is_masking = contextvars.ContextVar("is_masking", default=False)
 @contextlib.contextmanager
 def masking_derivatives() -> Generator[None]:
     """Give masked derivatives to the programs that are traced in this block. Diagnoses must see JAX's own."""
-    token = _is_masking.set(True)
-    try:
+    with _is_masking.set(True):
         yield
-    finally:
-        _is_masking.reset(token)
 
 
 def needs_masked_derivatives(jaxpr: jex.Jaxpr, is_point: Sequence[bool]) -> bool:

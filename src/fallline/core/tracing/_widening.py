@@ -53,12 +53,8 @@ _USER_SETTING = contextvars.ContextVar[bool | None]("user_setting", default=None
 
 @contextlib.contextmanager
 def _setting_precision(user_setting: bool | None, *, has_64_bits: bool) -> Generator[None]:
-    token = _USER_SETTING.set(user_setting)
-    try:
-        with jax.enable_x64(has_64_bits):
-            yield
-    finally:
-        _USER_SETTING.reset(token)
+    with _USER_SETTING.set(user_setting), jax.enable_x64(has_64_bits):
+        yield
 
 
 def widening(*, user_has_64_bits: bool) -> contextlib.AbstractContextManager[None]:

@@ -53,11 +53,8 @@ def watching_detection(observer: _Observer) -> Generator[None]:
 
     They are the sets of the variables on which the entries of the equation's outputs depend.
     """
-    token = _current_observer.set(observer)
-    try:
+    with _current_observer.set(observer):
         yield
-    finally:
-        _current_observer.reset(token)
 
 
 def _report_equations(asdex: ModuleType) -> None:
