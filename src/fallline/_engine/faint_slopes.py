@@ -19,9 +19,11 @@ __all__ = ["find_faint_slope"]
 
 _MAX_EXACT_VARIABLES = 10  # An exact Hessian resolves so much more that only a search of a few calls pays.
 _MAX_DIRECTIONS = 3  # A cubic has so many faint ones. A mixture of a symmetry and a faint direction is faint too.
-_PROBE_RISE = 1e-2  # relative; it is far above the noise, and the objective is still about quadratic
+_MAX_DOUBTFUL_CURVATURE = 1e-3  # in a Hessian with a unit diagonal; differences of a robust loss may err so much
+_PROBE_RISE_IN_TOLERANCES = 100  # It is far above the noise, and a likelihood is still about quadratic.
+_MAX_OVERSHOOT = 10  # of that rise, by a step that has grown
 _MAX_ROUNDING = 1e-3  # relative error of the value, from the rounding of the large terms at a far point
-_GROWTH = 30  # of a step; its rise then stays near the range in which it is quadratic
+_GROWTH = 30  # of a step; its curvature may have been lost in the noise so far
 _MOVE_FRACTIONS = (1, 1 / 4, 1 / 16, 1 / 64)  # of the way to the vertex of a parabola, which may fit poorly
 _MIN_GAIN_IN_NOISES = 10  # The best of a dozen values is up to three deviations too low, and their estimate is rough.
 _MIN_GAIN_IN_TOLERANCES = 10  # A descent may stall so far above its minimum.
@@ -37,10 +39,11 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
     curvatures, axes = np.linalg.eigh(block)
 
     # A step along each of these rows raises the value by `rise`, unless the row is flat.
-    rise = _PROBE_RISE * abs(run.value)
+    rise = _PROBE_RISE_IN_TOLERANCES * problem.tolerance * abs(run.value)
     rows = np.zeros((len(curvatures), len(run.x)))
     rows[:, is_used] = (units[:, None] * axes * np.sqrt(2 * rise / np.maximum(curvatures, MAX_NULL_CURVATURE))).T
-    curved, flat = rows[curvatures > MAX_NULL_CURVATURE], rows[curvatures <= MAX_NULL_CURVATURE]
+    num_doubtful = min(np.count_nonzero(curvatures <= _MAX_DOUBTFUL_CURVATURE), _MAX_DIRECTIONS)
+    flat, curved = np.split(rows, [max(np.count_nonzero(curvatures <= MAX_NULL_CURVATURE), num_doubtful)])
     max_steps = _MAX_ROUNDING * np.sqrt(abs(run.value) / np.abs(hessian.diagonal())) / problem.machine_epsilon
     value_at = FeasibleMoves(problem, run.x).value_if_feasible
     x, level = run.x, run.value
@@ -61,7 +64,7 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
                 slope, curvature = fit_parabola(step)
             if not (curvature <= rise and np.all(_GROWTH * np.abs(step) < max_steps) and step.any()):
                 break
-            step = _GROWTH * step
+            step = np.fmin(np.sqrt(_MAX_OVERSHOOT * rise / np.float64(curvature)), _GROWTH) * step
         if curvature > rise:
             curved = np.vstack([curved, step * np.sqrt(2 * rise / curvature)])
 

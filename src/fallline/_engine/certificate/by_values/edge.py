@@ -32,6 +32,7 @@ _OVERFLOW_FACTOR = 1.25  # Terms with e⁻ˣ underflow before eˣ overflows: in 
 
 # The decay length is the excess over the limit, divided by the slope. A hinge of the power p ends after p of them.
 _DECAY_LENGTHS = 4
+_MIN_DECAY_LENGTH = 1e-3  # of the position; e⁻ˣ overflows nearer, so a shorter one belongs to a far origin
 _MAX_REMAINING_FRACTION = 0.5  # of the excess after those lengths: 0.02 on e⁻ˣ, and 0.2 on 1/x
 _MIN_REMAINING_FRACTION = 1e-3
 _MAX_ZERO_FRACTION = 0.01  # of the value, for a limit that counts as 0; 1/x has a thousandth at the farthest distance
@@ -191,7 +192,8 @@ def _find_escape(axis: Axis, start: float) -> _Escape | None:
         return None
     slope = sign * axis.derivative_at(onset)
     decay_length = float(-excess / slope)
-    if not 0 < decay_length < np.inf:
+    min_length = 0 if outward.beyond is None else _MIN_DECAY_LENGTH * abs(axis.position)
+    if not min_length < decay_length < np.inf:
         return None
 
     probe = onset + sign * _DECAY_LENGTHS * decay_length
