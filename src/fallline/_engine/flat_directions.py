@@ -21,6 +21,7 @@ __all__ = [
     "COPY_FRACTION",
     "MIN_GROWTH",
     "MIN_TERM_GAIN",
+    "MIRROR_FACTOR",
     "UnexplainedFlatness",
     "find_descent_behind_hinge",
     "find_dormant_variables",
@@ -43,6 +44,7 @@ _MAX_SHIFT = 16  # entries between a variable and its counterpart in another com
 COPY_FRACTION = 0.999  # of the way to that counterpart; two equal components are a saddle
 MIN_TERM_GAIN = 0.01  # relative; a spare term gains less than this by fitting the noise
 MIN_GROWTH = 1e3  # since the start; a valley that falls as 1/x looks level only after far more
+MIRROR_FACTOR = -0.01  # On a floor that falls as 1/x, it gains a hundred times as much as all the way to infinity.
 
 
 class UnexplainedFlatness(NamedTuple):

@@ -9,6 +9,7 @@ from ..core.results.certificate import Verdict
 from ..core.results.status import Ending
 from .certificate.examine import ExaminedPoint
 from .collapse import explain_failure_by_collapse
+from .flat_directions import MIN_GROWTH, MIRROR_FACTOR
 from .growing_samples import MIN_BLOCKS
 from .loop import Run
 from .perturbations import find_dead_moves, perturb, random_direction, reverse_one_array
@@ -45,6 +46,8 @@ class Restarts:
 
     def find_lower_run(self, run: Run, examined: ExaminedPoint) -> Run | None:
         """Restart at or near the end of a run, and return the first run that ends lower; None if there is none."""
+        if mirrored_run := self._restart_beyond_infinity(run):
+            return mirrored_run
         traits = ProblemTraits(self.problem, run.x)
         certificate = examined.certificate
         if certificate.verdict is Verdict.NOT_STATIONARY and not (traits.is_constrained or traits.descends_first):
@@ -52,6 +55,14 @@ class Restarts:
             return self.try_starts(run, [run.x], MIN_RELATIVE_DECREASE)
         min_gain = MIN_RELATIVE_DECREASE if traits.has_cheap_steps else _MIN_PERTURBED_GAIN * certificate.tolerance
         return self.try_starts(run, self._choose_starts(run, examined, traits), min_gain)
+
+    @np.errstate(all="ignore")
+    def _restart_beyond_infinity(self, run: Run) -> Run | None:
+        """Restart where the variables that have run away have the other sign, if the value goes on falling there."""
+        is_huge = np.abs(run.x) > MIN_GROWTH * variable_sizes_of(run.x if run.start is None else run.start)
+        mirrored = np.where(is_huge, MIRROR_FACTOR * run.x, run.x)
+        is_lower = is_huge.any() and FeasibleMoves(self.problem, run.x).value_if_feasible(mirrored) < run.value
+        return self.try_starts(run, [mirrored], MIN_RELATIVE_DECREASE) if is_lower else None
 
     def _choose_starts(self, run: Run, examined: ExaminedPoint, traits: ProblemTraits) -> list[np.ndarray]:
         """Return the points near a stationary end from which a descent may lead lower.

@@ -12,7 +12,7 @@ from ....core.objectives.constrained import Constrained
 from ....core.objectives.problem import Problem
 from ....core.tracing.pieces import Pieces
 from ....core.tracing.smoothness import find_nonsmooth_operations
-from ...flat_directions import COPY_FRACTION, MIN_GROWTH, MIN_TERM_GAIN
+from ...flat_directions import COPY_FRACTION, MIN_GROWTH, MIN_TERM_GAIN, MIRROR_FACTOR
 from ...problem.functions import MAX_DENSE_VARIABLES
 from ...rounding import default_tolerance
 from ...runaway_variables import MIN_FLOAT32_GROWTH
@@ -30,7 +30,6 @@ _FAR_PROBE_DISTANCE = 1e-2  # of a variable's size; far enough for a rise that r
 _EXACT_FIT_ERROR = 3  # in machine epsilons, of each term; a line on a large offset can fit a curve within ten
 _NUM_DOUBLINGS = 22  # of a probe's distance, from half a variable's size to a million sizes
 _MIN_ONSET_RATIO = 1e4  # of the changes at two successive distances; a minimum as flat as x¹⁰ has 1e3
-_MIRROR_FACTOR = -0.01  # On a floor that falls as 1/x, it gains a hundred times as much as all the way to infinity.
 _MIN_STRAY_GROWTH = 100  # A component that the descent has emptied stays nearer to its start.
 _INWARD_FRACTION = 0.99  # of a move; all of the flat part would lead to the pole of a function that ignores its scale
 _MIN_ASYMPTOTE_STEP = 1e-3  # of a variable's size; Newton's step on e⁻ˣ stays 1, and a run ends before x is 1,000
@@ -216,7 +215,7 @@ class _EndOfRun:
         is_stray = self.has_lost_effect & (self.growths > _MIN_STRAY_GROWTH) & (not self.has_hinges)
 
         def falls_beyond_infinity(_: Array) -> Array:  # There the variable has the other sign.
-            mirrored = jnp.where(is_near_infinity, _MIRROR_FACTOR * x, x)
+            mirrored = jnp.where(is_near_infinity, MIRROR_FACTOR * x, x)
             return self._value_within_bounds(mirrored) < value - self.negligible
 
         def can_return_to_start(rank: Array) -> Array:  # The height of a peak outside the data can, unlike an edge.
