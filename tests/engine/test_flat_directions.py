@@ -9,6 +9,7 @@ import optax
 import pytest
 from scipy import stats
 from scipy.optimize import LinearConstraint, NonlinearConstraint, least_squares, minimize
+from statsmodels.datasets import longley
 
 import fallline as fl
 from fallline._engine.flat_directions import search_behind_edge
@@ -1139,3 +1140,96 @@ def test_a_softmax_on_raw_columns_does_not_end_far_along_its_symmetry(x64, num_c
     solution = fl.minimize(softmax_loss, np.zeros((5, num_classes)), args=(rows, targets))
     assert solution.success
     assert softmax_loss(solution.x.astype(np.float32), rows, targets) == pytest.approx(solution.value, rel=1e-4)
+
+
+LIKELIHOODS = {
+    "poisson": lambda z, y: np.sum(np.exp(z) - y * z),
+    "logistic": lambda z, y: np.sum(np.logaddexp(0, z) - (y > 8) * z),
+}
+
+
+@pytest.mark.parametrize(("name", "origin", "span"), [("poisson", 1.7e9, 3e6), ("logistic", 2.46e6, 365)])
+def test_a_numpy_likelihood_of_raw_times_does_not_succeed_without_its_parabola(x64, name, origin, span):
+    rng = np.random.default_rng(5)
+    phases = rng.random(120)
+    counts = rng.poisson(np.exp(1 + 4 * phases - 3 * phases**2))
+    loss = LIKELIHOODS[name]
+    least = minimize(lambda p: loss(np.polyval(p, phases - 0.5), counts), np.zeros(3)).fun
+    rows = np.vander(origin + span * phases, 3)
+    solution = fl.minimize(lambda p: float(loss(rows @ np.asarray(p), counts)), np.zeros(3))
+    assert not solution.success or solution.value == pytest.approx(least, rel=1e-5)
+
+
+def test_a_redundant_column_beside_nearly_collinear_ones_keeps_its_success(x64):
+    data = longley.load_pandas()
+    rows = np.column_stack([np.ones(16), data.exog, 1.8 * data.exog["GNPDEFL"] + 32])
+    y = data.endog.to_numpy()
+    solution = fl.minimize(lambda p: float(np.sum((rows @ np.asarray(p) - y) ** 2)), np.zeros(8))
+    assert solution.success and solution.value == pytest.approx(836424.0555, rel=1e-6)  # as certified by NIST
+
+
+def draw_noisy_line(seed):
+    times = np.linspace(0.2, 6, 35)
+    return times, 2 + 0.7 * times + 0.1 * np.random.default_rng(seed).standard_normal(35)
+
+
+def test_a_numpy_sigmoid_that_stalls_on_its_way_to_an_exponential_is_no_success(x64):
+    times, y = draw_noisy_line(101)
+    solution, _ = fit_by("numpy", lambda p, t, xp: p[0] / (1 + xp.exp(-p[1] * (t - p[2]))) + p[3], times, y, [1] * 4)
+    assert not solution.success
+
+
+def test_two_numpy_exponentials_that_stall_on_their_way_to_merging_are_no_success_in_float32(x32):
+    times, y = map(np.float32, draw_noisy_line(102))
+
+    def loss(p):
+        a, b, c, d = np.asarray(p, np.float32)
+        return float(np.sum((a * np.exp(b * times) + c * np.exp(d * times) - y) ** 2))
+
+    assert not fl.minimize(loss, np.float32([3, 0.1, -1, -0.5])).success
+
+
+def test_a_saturation_that_runs_away_finds_its_minimum_with_the_other_sign(x32):
+    times, y = draw_noisy_line(100)
+
+    def saturation(p, t, xp):
+        return p[0] * (1 - xp.exp(-t / p[1])) + p[2]
+
+    expected = least_squares(lambda p: saturation(p, times, np) - y, [-50, -70, 2], xtol=1e-14, ftol=1e-14)
+    solution, _ = fit_by("jax", saturation, times, y, [1, 1, 1])
+    assert solution.success
+    np.testing.assert_allclose(solution.x, expected.x, rtol=1e-3)
+
+
+def test_a_robust_numpy_parabola_of_julian_days_does_not_succeed_as_a_line(x64):
+    rng = np.random.default_rng(5)
+    phases = np.sort(rng.random(120))
+    y = 20 + 3 * phases - 2 * phases**2 + 6 * (phases - 0.5) ** 3 + 0.2 * rng.standard_normal(120)
+
+    def loss(p, times):
+        return float(np.sum(np.sqrt(1 + (np.vander(times, 3) @ np.asarray(p) - y) ** 2)))
+
+    least = minimize(loss, np.zeros(3), args=(phases,)).fun
+    solution = fl.minimize(lambda p: loss(p, 2.46e6 + 365 * phases), np.zeros(3), steps=300)
+    assert not solution.success or solution.value == pytest.approx(least, rel=1e-5)
+
+
+@pytest.mark.parametrize("p0", [None, [1, 1, 1]])
+def test_a_logistic_curve_of_exponential_growth_is_no_successful_fit(p0):
+    times = np.linspace(0.2, 6, 35)
+    y = np.exp(times / 2) + 0.1 * np.random.default_rng(100).standard_normal(35)
+    assert not fl.fit(lambda t, a, b, c: a / (1 + np.exp(-b * (t - c))), times, y, p0=p0).success
+
+
+def test_a_second_call_does_not_succeed_where_the_first_has_run_away(x64):
+    times, y = draw_noisy_line(102)
+
+    def two_exponentials(p, t, xp):
+        return p[0] * xp.exp(p[1] * t) + p[2] * xp.exp(p[3] * t)
+
+    solution, _ = fit_by("residuals", two_exponentials, times, y, [-621.089, 0.01225572, 623.173, 0.01325328])
+    assert not solution.success
+
+
+def test_a_sigmoid_that_the_search_for_initial_values_has_made_a_line_is_no_successful_fit():
+    assert not fl.fit(lambda t, a, b, c: a * np.tanh(b * t) + c, *draw_noisy_line(100)).success

@@ -24,6 +24,11 @@ __all__ = ["MIN_FLOAT32_GROWTH", "find_runaway_variables", "is_still_in_valley",
 type _Descend = Callable[[HostProblem, np.ndarray], Run]
 
 MIN_FLOAT32_GROWTH = 10  # In float32, such a valley has a singular Hessian after little more.
+_MAX_CURVE_PARAMETERS = 6  # With so few, the further descents are cheap enough for smaller suspects too.
+_MIN_CURVE_SIZE = 10  # of such a suspect; a descent by differences stalls on a sigmoid with the height 100
+_MIN_COARSE_CURVE_SIZE = 2  # Second differences of float32 have about three digits, and stall sooner.
+_MIN_FLAT_RATE = 0.3  # of the largest relative move along a flat direction; a squared variable has a half
+_MAX_POWER = 4  # of the leader, in another variable; a larger one belongs to a variable with a far origin
 _NOISE_STEPS = 1e-3 * np.arange(-6, 7)  # relative; nearer points would round e⁻ˣ alike for a tiny x.
 _MAX_NOISE = 0.01  # relative; a larger change over so short a move belongs to a variable with a far origin
 _MAX_FIRST_RISE = 1e3  # in negligible changes; a tenth of x has 100 times the excess on 1/x², and far more at a wall
@@ -58,18 +63,22 @@ class _Profile:
 
     def jump(self, origin: _Floor, factor: float) -> _Floor:
         """Return the floor at `factor` times the leader of `origin`, by one descent. It may end in another valley."""
-        return self._descend_from(np.where(self.has_grown, factor * origin.x, origin.x), origin.factor * factor)
+        powers = (np.nan_to_num(tangent / self.run.x) for tangent in self._guess_tangents(self.run.x))
+        starts = (origin.x * factor**power for power in powers if np.abs(power).max() <= _MAX_POWER)
+        return self._descend_from(self._choose_lowest(starts), origin.factor * factor)
 
     def walk(self, origin: _Floor, factor: float, max_rise: float) -> _Floor:
         """Return that floor by continuation with a secant predictor, or the first one that exceeds `max_rise`."""
         first_factor = factor ** _WALK_FRACTIONS[0]
-        starts = (origin.x + (first_factor - 1) * tangent for tangent in self._guess_tangents(origin.x))
-        start = min(map(self.problem.clip_to_bounds, starts), key=self.problem.objective.value)
+        start = self._choose_lowest(origin.x + (first_factor - 1) * way for way in self._guess_tangents(origin.x))
         path = [origin, self._descend_from(start, origin.factor * first_factor)]
         for fraction in _WALK_FRACTIONS[1:]:
             if path[-1].rise <= max_rise:
-                path.append(self._follow_secant(path[-2], path[-1], origin.factor * factor**fraction))
+                path.append(self.follow_secant(path[-2], path[-1], origin.factor * factor**fraction))
         return path[-1]
+
+    def _choose_lowest(self, points: Iterator[np.ndarray]) -> np.ndarray:
+        return min(map(self.problem.clip_to_bounds, points), key=self.problem.objective.value)
 
     def _guess_tangents(self, x: np.ndarray) -> Iterator[np.ndarray]:
         """Yield moves along the floor that double the leader: a scaling, and the one that the Hessian predicts."""
@@ -88,9 +97,10 @@ class _Profile:
         if np.isfinite(rises).all():
             curvature, slope, _ = np.polyfit(offsets, rises, 2)
             if abs(slope) < curvature:  # Otherwise the parabola has no minimum nearby.
-                self._follow_secant(nearest[1], nearest[0], 1 - slope / (2 * curvature))
+                self.follow_secant(nearest[1], nearest[0], 1 - slope / (2 * curvature))
 
-    def _follow_secant(self, previous: _Floor, last: _Floor, factor: float) -> _Floor:
+    def follow_secant(self, previous: _Floor, last: _Floor, factor: float) -> _Floor:
+        """Return the floor at this `factor`, by a descent from the line through two known floors."""
         tangent = (last.x - previous.x) / (last.factor - previous.factor)
         return self._descend_from(last.x + (factor - last.factor) * tangent, factor)
 
@@ -111,11 +121,8 @@ def find_runaway_variables(
     problem: HostProblem, run: Run, flatness: Flatness, descend: _Descend
 ) -> UnexplainedFlatness | None:
     """Follow the floor of the valley: fix a variable that has grown, and `descend` in the others."""
-    growths = np.abs(run.x) / variable_sizes_of(run.x if run.start is None else run.start)
-    if flatness.edge:
-        growths[flatness.edge.is_undetermined] = 0
-    stalls_early = problem.machine_epsilon > np.finfo(float).eps and not problem.route.descends_first
-    has_grown = growths > (MIN_FLOAT32_GROWTH if stalls_early else MIN_GROWTH)
+    growths = _measure_growths(problem, run, flatness)
+    has_grown = growths > 0
     if not has_grown.any():
         return None
     reason = f"the loss levels off as {join_names(problem, has_grown)} run away: bound them, or start elsewhere"
@@ -139,10 +146,27 @@ def find_runaway_variables(
     num_grown = np.count_nonzero(has_grown)
     for leader in np.argsort(-growths)[: num_grown if num_grown <= _MAX_LEADERS else 1]:
         profile = _Profile(problem, run, leader, has_grown, flatness.hessian, descend)
-        restart = _search_profile(profile, int(np.log10(growths[leader])), negligible)
+        restart = _search_profile(profile, max(int(np.log10(growths[leader])), 1), negligible)
         if restart is not None:
             return UnexplainedFlatness(reason, "asymptote", [restart])
     return None
+
+
+def _measure_growths(problem: HostProblem, run: Run, flatness: Flatness) -> np.ndarray:
+    """Return the growth of each variable if a run may stall after so much, and otherwise 0."""
+    x = run.x
+    is_float32 = problem.machine_epsilon > np.finfo(float).eps
+    min_growth = MIN_FLOAT32_GROWTH if is_float32 and not problem.route.descends_first else MIN_GROWTH
+    growths = np.abs(x) / variable_sizes_of(x if run.start is None else run.start)
+    growths[growths <= min_growth] = 0
+
+    # The start itself may have run away, in a search for initial values or in an earlier call.
+    if flatness.flat_direction is not None:
+        rates = np.abs(flatness.flat_direction) / variable_sizes_of(x)
+        min_curve_size = _MIN_COARSE_CURVE_SIZE if is_float32 and problem.uses_differences else _MIN_CURVE_SIZE
+        is_large = np.abs(x) > (min_curve_size if len(x) <= _MAX_CURVE_PARAMETERS else MIN_GROWTH)
+        growths = np.where(is_large & (rates > _MIN_FLAT_RATE * rates.max()), np.abs(x), growths)
+    return np.where(flatness.edge.is_undetermined, 0, growths) if flatness.edge else growths
 
 
 def measure_noise(moves: FeasibleMoves, direction: np.ndarray) -> float:
@@ -166,19 +190,23 @@ def _search_profile(profile: _Profile, decades: int, negligible: float) -> np.nd
             if jumped.rise > max_trusted_rise:  # The jump may have left a narrow valley.
                 max_level_rise = max_trusted_rise = _NARROW_FLOOR_ERROR * negligible
                 inner = profile.walk(origin, 0.1, max_level_rise)
-    outward_rise = profile.jump(end, 2.0).rise if inner.rise > max_level_rise else np.nan
+    outer = profile.jump(end, 2.0) if inner.rise > max_level_rise else end._replace(rise=np.nan)
 
     # A descent stalls in noise some way above the floor, so a slight rise outward proves no minimum.
     size = abs(profile.run.value)
     is_noisy = negligible > (_MAX_VALLEY_GAIN + profile.problem.tolerance) * size
-    falls_outward = is_noisy and outward_rise <= jumped.rise <= _MAX_NOISE * size
-    if outward_rise > negligible:
-        outward_rise = profile.walk(end, 2.0, negligible).rise
-    if falls_outward or outward_rise <= (negligible if inner.rise <= max_gradual_rise else -negligible):
+    falls_outward = is_noisy and outer.rise <= jumped.rise <= _MAX_NOISE * size
+    if outer.rise > negligible:
+        outer = profile.walk(end, 2.0, negligible)
+
+    # The descents inward may have stalled above the floor of a straight symmetry, whose direction is now known.
+    if abs(outer.rise) <= negligible and abs(profile.follow_secant(outer, end, 0.1**decades).rise) <= negligible:
+        return None
+    if falls_outward or outer.rise <= (negligible if inner.rise <= max_gradual_rise else -negligible):
         # A floor that falls as 1/x goes on falling beyond infinity, where the variables have the other sign.
         return np.where(profile.has_grown, -inner.x, inner.x)
 
-    if outward_rise > negligible:
+    if outer.rise > negligible:
         profile.refine_minimum()
     lowest = min(profile.floors, key=lambda floor: floor.rise)
     return lowest.x if lowest.rise < -negligible else None
