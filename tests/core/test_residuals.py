@@ -7,6 +7,7 @@ import pytest
 import scipy.optimize
 
 import fallline as fl
+from fallline.core.objectives.losses import deviance_residuals
 from fallline.core.objectives.residuals import LOSSES
 
 X = np.linspace(0, 3, 12)
@@ -65,3 +66,8 @@ def test_bad_data_are_refused(arguments, name, x64):
 def test_models_that_do_not_fit_the_data(problem, start, words, x64):
     with pytest.raises(fl.InputError, match=words):
         fl.minimize(problem, start)
+
+
+def test_the_deviance_of_a_huge_mean_does_not_vanish():
+    residuals = deviance_residuals(np.array([1e200]), np.array([3.0]), np)
+    np.testing.assert_allclose(residuals**2, 2e200)

@@ -60,7 +60,7 @@ def deviance_residuals(means: Any, counts: Any, xp: ModuleType) -> Any:
     large_u = xp.where(is_small, 1, u)
     small_u = xp.where(is_small, u, 0)
     h_by_series = sum(2 * (-small_u) ** j / (j + 2) for j in range(1, 8)) + 1
-    h_by_formula = 2 * (large_u - xp.log1p(large_u)) / large_u**2
+    h_by_formula = 2 * (1 - xp.log1p(large_u) / large_u) / large_u  # With u², a huge mean would overflow to h = 0.
     h = xp.where(is_small, h_by_series, h_by_formula)
 
     residuals_of_positive_counts = u * xp.sqrt(safe_counts * h)

@@ -360,7 +360,8 @@ def _check_counts(targets: Any, sigma: Any) -> None:
             expected="None with loss='poisson': counts have errors of their own",
         )
     if targets is None or np.iscomplexobj(targets) or (not is_traced(targets) and np.min(targets) < 0):
-        raise InputError("targets", got="no counts", expected="numbers of at least 0, for loss='poisson'")
+        got = "None" if targets is None else "negative or complex numbers"
+        raise InputError("targets", got, expected="numbers of at least 0, for loss='poisson'")
 
 
 def _check_squares(targets: Any, sigma: Any) -> None:
