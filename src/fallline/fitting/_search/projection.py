@@ -19,6 +19,7 @@ __all__ = ["ProjectedFits", "VariableProjection", "solve_bounded_least_squares"]
 
 _LINEAR_STEP = 1e80  # so large that the targets do not swallow the change by a column as small as exp(−k·year)
 _DIFFERENCE_STEP = 2e-8  # relative; about the square root of the machine precision
+_DIFFERENCE_ERROR = 1e-6  # relative, of such a difference, where the model's terms cancel in a digit or two
 _NUM_REWEIGHTINGS = 3  # enough to rank candidates; the default solver finishes the best
 _PARAMETERS_PER_CALL = 5  # whose differences are taken together
 _MAX_DESIGN_SIZE = 1_000_000  # numbers in the design matrices that are in memory at once
@@ -227,6 +228,10 @@ class VariableProjection:
 
         # The linear parameters absorb the part of each derivative that lies in the span of the design matrix.
         reduced_jacobian_t = _project_out(jacobian_t, design)
+
+        # A run would follow the errors of an absorbed derivative, until a factor such as a in a·exp(t − t₀) is huge.
+        is_absorbed = np.abs(reduced_jacobian_t).max(axis=2) < _DIFFERENCE_ERROR * np.abs(jacobian_t).max(axis=2)
+        reduced_jacobian_t[is_absorbed] = 0
         gram = reduced_jacobian_t @ reduced_jacobian_t.mT  # JᵀJ
         gradient = (reduced_jacobian_t @ residuals[..., None])[..., 0]
         return NormalEquations(fits.objective_values, gram, gradient)
