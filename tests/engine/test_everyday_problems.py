@@ -65,13 +65,18 @@ def test_a_peak_that_widens_without_bound_is_no_minimum():
 
     # With some processors' rounding a run may miss the true peak, where the loss is 0.
     starts = [300.0, 0.5], [301.0, 0.5], [3000.0, 3000.0]
-    runs = [fl.minimize(loss, start, args=(peak,)) for start in starts]
+    lower = [0, -np.inf]  # Both data sets have a local minimum with a negative center.
+    runs = [fl.minimize(loss, start, args=(peak,), lower=lower) for start in starts]
     assert all(run.success == (run.value <= 1e-12) for run in runs)
 
     # These data curve upward, so the peak widens into a constant.
-    lost = [fl.minimize(loss, start, args=(0.3 + 0.02 * (t - 2.7) ** 2,)) for start in starts]
+    bowl = 0.3 + 0.02 * (t - 2.7) ** 2
+    lost = [fl.minimize(loss, start, args=(bowl,), lower=lower) for start in starts]
     assert not any(run.success for run in lost)
     assert sum("growing without bound" in run.certificate.reason for run in lost) >= 2
+
+    unbounded = fl.minimize(loss, starts[0], args=(bowl,))
+    assert unbounded.success and unbounded.value == pytest.approx(0.08853998814, rel=1e-6)
 
     ratio = fl.minimize(lambda p: 1 + (p[0] / p[1] - 2) ** 2, [3e12, 1e12])
     assert ratio.success and ratio.value == pytest.approx(1)

@@ -32,7 +32,8 @@ _MIN_GAIN_IN_TOLERANCES = 10  # A descent may stall so far above its minimum.
 @np.errstate(all="ignore")
 def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None) -> UnexplainedFlatness | None:
     """Minimize along the directions that look flat, each after making it conjugate to the earlier ones."""
-    if hessian is None or not (isinstance(problem.objective.function, Numerical) or len(run.x) <= _MAX_EXACT_VARIABLES):
+    is_numerical = isinstance(problem.objective.function, Numerical)
+    if hessian is None or not (is_numerical or len(run.x) <= _MAX_EXACT_VARIABLES):
         return None
     is_used = (hessian.diagonal() > 0) & (problem.lower < run.x) & (run.x < problem.upper)
     units, block = unit_diagonal_block(hessian, is_used)
@@ -42,7 +43,7 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
     rise = _PROBE_RISE_IN_TOLERANCES * problem.tolerance * abs(run.value)
     rows = np.zeros((len(curvatures), len(run.x)))
     rows[:, is_used] = (units[:, None] * axes * np.sqrt(2 * rise / np.maximum(curvatures, MAX_NULL_CURVATURE))).T
-    num_doubtful = min(np.count_nonzero(curvatures <= _MAX_DOUBTFUL_CURVATURE), _MAX_DIRECTIONS)
+    num_doubtful = min(np.count_nonzero(curvatures <= _MAX_DOUBTFUL_CURVATURE), _MAX_DIRECTIONS) if is_numerical else 0
     flat, curved = np.split(rows, [max(np.count_nonzero(curvatures <= MAX_NULL_CURVATURE), num_doubtful)])
     max_steps = _MAX_ROUNDING * np.sqrt(abs(run.value) / np.abs(hessian.diagonal())) / problem.machine_epsilon
     value_at = FeasibleMoves(problem, run.x).value_if_feasible

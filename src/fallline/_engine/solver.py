@@ -65,6 +65,7 @@ __all__ = ["DEFAULT_STEPS", "GIVEN_SOLVER_STEPS", "MIN_RELATIVE_DECREASE", "SHOR
 GIVEN_SOLVER_STEPS = 1000  # the step limit of any other solver
 _MAX_ESCAPES = 10  # each one lowers the value; more mean a function without a minimum, or noise
 _FLOOR_STEPS = 50  # of a descent onto the floor of a valley, which begins close to it
+_MAX_CURVED_MOVE = 0.1  # relative; a straight move along a curved valley leaves its floor sooner
 _ESCAPES_BEFORE_SEARCH = 2  # a run that stops again and again above a lower point is jammed on kinks
 _ESCAPE_NOISE = 1e-3  # random part of the step out of a saddle, which opens its other descent directions too
 _NEWTON_ALGORITHMS = {"trust-region", "filter-line-search"}  # those that can follow a descent, and form Hessians
@@ -346,13 +347,13 @@ class DefaultSolver:
         def descend(restricted: HostProblem, x: np.ndarray) -> Run:
             return dataclasses.replace(self, problem=restricted).run_algorithm(x, _FLOOR_STEPS, run, is_tentative=True)
 
-        return (
-            find_dormant_variables(problem, run, flatness)
-            or find_descent_behind_hinge(problem, run, flatness)
-            or find_faint_slope(problem, run, flatness.hessian)
-            or find_runaway_variables(problem, run, flatness, descend)
-            or probe_units().finding
-        )
+        dormant = find_dormant_variables(problem, run, flatness) or find_descent_behind_hinge(problem, run, flatness)
+        if dormant:
+            return dormant
+        slope = find_faint_slope(problem, run, flatness.hessian)
+        if slope and not np.allclose(slope.restarts[0], run.x, rtol=_MAX_CURVED_MOVE):
+            return slope
+        return find_runaway_variables(problem, run, flatness, descend) or slope or probe_units().finding
 
     def _restart_as_aimed(self, run: Run, unexplained: UnexplainedFlatness | None, min_gain: float) -> Run | None:
         """Return an aimed restart that ends lower than a run that has converged in unexplained flatness, or None."""
