@@ -1233,3 +1233,26 @@ def test_a_second_call_does_not_succeed_where_the_first_has_run_away(x64):
 
 def test_a_sigmoid_that_the_search_for_initial_values_has_made_a_line_is_no_successful_fit():
     assert not fl.fit(lambda t, a, b, c: a * np.tanh(b * t) + c, *draw_noisy_line(100)).success
+
+
+def test_a_minimum_that_float32_would_spoil_keeps_its_digits(x32):
+    times = 1.7e9 + 60 * np.arange(50.0)
+    y = 0.01 * (times - times[0]) + np.random.default_rng(0).normal(size=50)
+    _, (least,), *_ = np.polyfit(times - times[0], y, 1, full=True)
+    solution = fl.minimize(lambda p: jnp.sum((p[0] + p[1] * times - y) ** 2), np.zeros(2))
+    intercept, slope = map(float, solution.x)
+    assert solution.success and np.sum((intercept + slope * times - y) ** 2) == pytest.approx(least, rel=1e-6)
+    assert fl.minimize(lambda p: jnp.sum((p - 0.1) ** 2), np.zeros(2)).x.dtype == np.float32
+
+
+def test_a_logistic_curve_of_raw_years_does_not_pass_for_a_redundant_exponential():
+    years = np.arange(1970, 2021.0)
+    y = 1e4 * np.exp((years - 1970) / 12 + 1e-4 * (years - 1970) ** 2)
+    assert not fl.fit(lambda t, a, b, c: a / (1 + np.exp(-(t - b) / c)), years, y, p0=[1e6, 2030, 12]).success
+
+
+def test_a_poisson_fit_with_a_redundant_origin_stays_near_its_data():
+    years = np.arange(1970, 2021.0)
+    counts = np.random.default_rng(0).poisson(3000 * np.exp((years - 1970) / 33))
+    fit = fl.fit(lambda t, a, origin, tau: a * np.exp((t - origin) / tau), years, counts, loss="poisson")
+    assert fit.success and fit.x["tau"] == pytest.approx(33, rel=0.01)

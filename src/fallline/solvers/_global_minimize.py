@@ -40,7 +40,7 @@ from ..core.results.result import suppress_divergence_warnings
 from ..core.results.solution import Solution
 from ..core.running.progress import check_progress_option, compile_clock
 from ..parts.workers import Workers, check_workers
-from ._results import build_solution, finalize_solution, withdraw_if_out_of_range
+from ._results import build_solution, finalize_solution, needs_64_bits, withdraw_if_out_of_range
 
 __all__ = ["global_minimize"]
 
@@ -153,11 +153,12 @@ def global_minimize(
         answer = Answer(DefaultSolver(host), outcome.solved, outcome.minima)
         if has_32_bit_result:
             answer = withdraw_if_out_of_range(answer)
+        keeps_64_bits = has_32_bit_result and needs_64_bits(host, answer.best.run)
         solution = build_solution(answer.solver, answer.best, answer.minima)
 
     warnings = solution.warnings + (() if batches is None else batches.warnings)
     solution = dataclasses.replace(solution, proof=outcome.proof, warnings=warnings)
-    return finalize_solution(solution, host, start_time, compile_seconds_before)
+    return finalize_solution(solution, host, start_time, compile_seconds_before, keeps_64_bits=keeps_64_bits)
 
 
 def _check_options(

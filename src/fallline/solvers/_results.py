@@ -16,6 +16,7 @@ from .._engine.loop import HostState, Run
 from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.differences import Numerical
 from .._engine.problem.problem import HostProblem
+from .._engine.rounding import default_tolerance
 from .._engine.solved import Solved
 from .._engine.solver import DefaultSolver
 from .._engine.whole_call import RoundedPoint
@@ -37,6 +38,7 @@ __all__ = [
     "build_solution",
     "export_to_torch",
     "finalize_solution",
+    "needs_64_bits",
     "round_solution",
     "withdraw_if_out_of_range",
 ]
@@ -200,8 +202,21 @@ def withdraw_if_out_of_range(answer: Answer) -> Answer:
     )
 
 
+@np.errstate(all="ignore")
+def needs_64_bits(problem: HostProblem, run: Run) -> bool:
+    """Return whether the value rises noticeably if the end of a run is rounded to float32, as on raw timestamps."""
+    rounded = problem.clip_to_bounds(run.x.astype(np.float32).astype(np.float64))
+    if run.status.ending is not Ending.CONVERGED or np.array_equal(rounded, run.x):
+        return False
+    rise = problem.value_if_allowed(rounded) - run.value
+
+    # Beside a minimum of 0, every rise is relatively large.
+    eps = float(np.finfo(np.float32).eps)
+    return not rise <= default_tolerance(eps) * abs(run.value) + eps * min(abs(run.first_value - run.value), 1)
+
+
 def finalize_solution(
-    solution: Solution, problem: HostProblem, start_time: float, compile_seconds_before: float
+    solution: Solution, problem: HostProblem, start_time: float, compile_seconds_before: float, *, keeps_64_bits: bool
 ) -> Solution:
     """Convert a solution's arrays to JAX's, and add the time of the call and the part of it spent on compiling.
 
@@ -211,9 +226,8 @@ def finalize_solution(
         x, aux = jax.tree.map(_to_default_precision, (solution.state.x, solution.aux))
     seconds = time.perf_counter() - start_time
     compile_seconds = min(seconds, compile_clock.seconds - compile_seconds_before)
-    return dataclasses.replace(
-        solution, x=problem.rebuild(x), aux=aux, seconds=seconds, compile_seconds=compile_seconds
-    )
+    x = problem.rebuild(solution.state.x if keeps_64_bits else x)
+    return dataclasses.replace(solution, x=x, aux=aux, seconds=seconds, compile_seconds=compile_seconds)
 
 
 def export_to_torch(solution: Solution, call: TorchCall) -> Solution:

@@ -54,7 +54,14 @@ from ..parts._ignored import warn_of_ignored_options
 from ..parts.tuning.tuned import Tuned
 from ..parts.workers import Workers, check_workers
 from ._blocked_run import raise_if_blocked
-from ._results import Outcome, build_solution, finalize_solution, round_solution, withdraw_if_out_of_range
+from ._results import (
+    Outcome,
+    build_solution,
+    finalize_solution,
+    needs_64_bits,
+    round_solution,
+    withdraw_if_out_of_range,
+)
 from ._routes import run_by_route
 from .review import review_bilevel_training, review_final_point
 
@@ -356,8 +363,10 @@ def _run_default_on_host(
         _check_shared_checkpoint(checkpoint, saved)
         solver = DefaultSolver(problem, steps, options, certifies=certify)
         answer = solve_call(spec, solver, starts, workers, None if checkpoint is None else Checkpoint.of(checkpoint))
+        keeps_64_bits = False
         if has_32_bit_result and problem.dtype == np.float64:
             answer = withdraw_if_out_of_range(answer)
+            keeps_64_bits = needs_64_bits(answer.solver.problem, answer.best.run)
         with jax.enable_x64(answer.rounded is not None or jax.config.read("jax_enable_x64")):
             solution = build_solution(answer.solver, answer.best, answer.minima)
             raise_if_blocked(answer.solver.problem, answer.best.run)
@@ -368,7 +377,8 @@ def _run_default_on_host(
             _raise_at_first_nan_if_debugging(problem)
 
     # Outside of the block, the arrays get the precision that the user has set for JAX.
-    solution = finalize_solution(mark_if_stopped(solution), problem, start_time, compile_seconds_before)
+    solution = mark_if_stopped(solution)
+    solution = finalize_solution(solution, problem, start_time, compile_seconds_before, keeps_64_bits=keeps_64_bits)
     return Outcome(solution, answer.torch_rows)
 
 

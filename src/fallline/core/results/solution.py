@@ -32,7 +32,7 @@ class Solution(eqx.Module, Result):
     **Fields:**
     - `x`: the final point, in the form of `x0`; after a divergence the last finite one.
     - `x64`: the same as NumPy arrays in float64, where the default solver has computed in that precision. `x` has
-      JAX's precision, which is float32 unless `jax_enable_x64` is set.
+      JAX's precision, which is float32 unless `jax_enable_x64` is set. If that would spoil a minimum, it equals `x64`.
     - `measures`: the problem's metrics at that `x`, real scalars by name; `value` and `gradient_norm` are also
       attributes (None where the problem does not measure them).
     - `status`: how the run ended; `steps`: how many steps it took.
