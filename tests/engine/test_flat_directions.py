@@ -1242,7 +1242,6 @@ def test_a_minimum_that_float32_would_spoil_keeps_its_digits(x32):
     solution = fl.minimize(lambda p: jnp.sum((p[0] + p[1] * times - y) ** 2), np.zeros(2))
     intercept, slope = map(float, solution.x)
     assert solution.success and np.sum((intercept + slope * times - y) ** 2) == pytest.approx(least, rel=1e-6)
-    assert fl.minimize(lambda p: jnp.sum((p - 0.1) ** 2), np.zeros(2)).x.dtype == np.float32
 
 
 def test_a_logistic_curve_of_raw_years_does_not_pass_for_a_redundant_exponential():

@@ -18,8 +18,11 @@ pytestmark = pytest.mark.usefixtures("x32")
 @pytest.mark.known_answer
 def test_float64_needs_no_flag():
     found = fl.minimize(lambda x: jnp.sum(jnp.cosh(x - 1e9 - 0.25)), [1e9])
+    assert found.certificate.is_minimum and found.x[0] == found.x64[0] == 1e9 + 0.25
+
+    found = fl.minimize(lambda x: jnp.sum(jnp.cosh(x - 1 - 1e-9)), [2.0])
     assert isinstance(found.x, jax.Array) and found.x.dtype == np.float32 and not jax.config.jax_enable_x64
-    assert found.certificate.is_minimum and found.x64[0] == 1e9 + 0.25
+    assert found.x64[0] == pytest.approx(1 + 1e-9, abs=1e-10)
 
 
 def test_a_function_with_random_numbers_stays_the_same_function():
