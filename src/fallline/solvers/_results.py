@@ -204,15 +204,25 @@ def withdraw_if_out_of_range(answer: Answer) -> Answer:
 
 @np.errstate(all="ignore")
 def needs_64_bits(problem: HostProblem, run: Run) -> bool:
-    """Return whether the value rises noticeably if the end of a run is rounded to float32, as on raw timestamps."""
-    rounded = problem.clip_to_bounds(run.x.astype(np.float32).astype(np.float64))
+    """Return whether float32 would noticeably change the value or the feasibility of a minimum, as on timestamps."""
+    rounded = run.x.astype(np.float32).astype(np.float64)
     if run.status.ending is not Ending.CONVERGED or np.array_equal(rounded, run.x):
         return False
-    rise = problem.value_if_allowed(rounded) - run.value
+    tolerance = default_tolerance(float(np.finfo(np.float32).eps))
+    clipped = problem.clip_to_bounds(rounded)
+    violations = np.abs(clipped - rounded)
+    if problem.constraints is not None:
+        added_excess = problem.constraints.excess(clipped) - problem.constraints.excess(run.x)
+        violations = np.append(violations, np.abs(added_excess))
+    if violations.max() > tolerance:
+        return True
 
-    # Beside a minimum of 0, every rise is relatively large.
-    eps = float(np.finfo(np.float32).eps)
-    return not rise <= default_tolerance(eps) * abs(run.value) + eps * min(abs(run.first_value - run.value), 1)
+    # Beside a minimum of 0 every change is relatively large, so the scale is then the run's gain, or at most 1.
+    change = abs(problem.value_if_allowed(clipped) - run.value)
+    gain = abs(run.first_value - run.value)
+    scale_at_zero = min(gain, 1) if gain > change else 1
+    scale = abs(run.value) if abs(run.value) > tolerance * change else scale_at_zero
+    return not change <= tolerance * scale
 
 
 def finalize_solution(
