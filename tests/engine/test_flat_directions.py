@@ -1255,3 +1255,33 @@ def test_a_poisson_fit_with_a_redundant_origin_stays_near_its_data():
     counts = np.random.default_rng(0).poisson(3000 * np.exp((years - 1970) / 33))
     fit = fl.fit(lambda t, a, origin, tau: a * np.exp((t - origin) / tau), years, counts, loss="poisson")
     assert fit.success and fit.x["tau"] == pytest.approx(33, rel=0.01)
+
+
+def test_a_minimum_on_timestamps_stays_feasible_without_64_bits(x32):
+    origin = 1.7e9 + 37.3
+    assert fl.minimize(lambda x: (x - origin) ** 2 + 1, origin + 1000, lower=origin + 10).x == origin + 10
+
+    duration = LinearConstraint([[-1.0, 1]], 20, 20)
+    solution = fl.minimize(lambda x: 1e-3 * (x[0] - origin) ** 2 + 1e4, [1.7e9, 1.7e9 + 30], constraints=duration)
+    assert solution.success and np.diff(solution.x) == pytest.approx(20)
+
+
+def test_a_minimum_of_zero_at_ordinary_numbers_stays_in_float32(x32):
+    solution = fl.minimize(lambda x: jnp.sum(jnp.abs(x - np.array([10.1, 0.7]))), np.zeros(2))
+    assert isinstance(solution.x, jax.Array)
+
+
+@pytest.mark.parametrize("seed", [3, 6])
+def test_a_redundant_origin_on_timestamps_keeps_its_success_without_a_start(seed):
+    times = 1.7e9 + np.linspace(0, 3e7, 60)
+    growth = 5 * np.exp(1e-7 * (times - 1.7e9))
+    y = growth + 0.03 * growth.std() * np.random.default_rng(seed).standard_normal(60)
+    fit = fl.fit(lambda t, a, k, origin: a * np.exp(k * (t - origin)), times, y)
+    assert fit.success and fit.x["k"] == pytest.approx(1e-7, rel=0.02)
+
+
+def test_a_poisson_fit_of_growth_on_raw_years_succeeds_with_its_tiny_factor():
+    years = np.arange(1970, 2021.0)
+    counts = np.random.default_rng(1).poisson(3000 * np.exp((years - 1970) / 33))
+    fit = fl.fit(lambda t, a, tau: a * np.exp(t / tau), years, counts, loss="poisson")
+    assert fit.success and fit.x["tau"] == pytest.approx(33, rel=0.01)

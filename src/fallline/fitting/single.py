@@ -37,6 +37,8 @@ _MAX_DIFFERENCED_POINTS = 20_000  # up to which finite differences of a larger f
 _NONSMOOTH_FUNCTIONS = {"abs", "maximum", "minimum"}  # which the default solver relaxes if it can trace them
 _SIMILAR_SCALE_RATIO = 3  # two scales of a robust loss within this ratio give the same local minima
 _SAME_LOG_MAGNITUDE = 0.1  # in the logarithm of the product of all parameters; points at one minimum differ by less
+_SIMPLEST_MAGNITUDE = 1e-15  # It is below any frequency. A smaller factor makes up for a huge exponential.
+_MIN_BINARY_EXPONENT = -40  # Below it, even the shortest finite difference may change a parameter's sign.
 _MAX_BINARY_EXPONENT = 200  # beyond it, products of a few such parameters leave the range of float64
 _ROUGH_RUN_STEPS = 100  # after which a run goes on only if it is the best
 _MAX_INFEASIBILITY = 1e-6  # a rough run that violates the constraints by more is ranked last
@@ -84,7 +86,8 @@ def _choose_units(task: Task, start: np.ndarray) -> np.ndarray:
     if task.constraints:
         return np.ones(len(start))
     _, exponents = np.frexp(start)
-    return 2.0 ** np.where(np.abs(exponents) > _MAX_BINARY_EXPONENT, exponents, 0)
+    is_extreme = (exponents < _MIN_BINARY_EXPONENT) | (exponents > _MAX_BINARY_EXPONENT)
+    return 2.0 ** np.where(is_extreme, exponents, 0)
 
 
 def problem_in_units(task: Task, residuals: Residuals, start: np.ndarray, units: np.ndarray) -> HostProblem:
@@ -201,7 +204,8 @@ def _group_by_value(points: np.ndarray, values: np.ndarray, residuals: Residuals
 
 def _sort_by_simplicity(points: np.ndarray) -> np.ndarray:
     """Sort points that give one curve by magnitude, since an alias has a large frequency; then by their minus signs."""
-    log_magnitudes = np.sum(np.log(np.abs(points) + 1e-300), axis=1)
+    ratios = np.where(points != 0, np.abs(points), _SIMPLEST_MAGNITUDE) / _SIMPLEST_MAGNITUDE
+    log_magnitudes = np.sum(np.abs(np.log(ratios)), axis=1)
     magnitude_classes = np.floor((log_magnitudes - log_magnitudes.min()) / _SAME_LOG_MAGNITUDE)
     negative_counts = np.count_nonzero(points < 0, axis=1)
     return points[np.lexsort((negative_counts, magnitude_classes))]
