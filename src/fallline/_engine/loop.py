@@ -22,6 +22,7 @@ from ..core.running.stopping import RunObservation, StoppingRule
 from .account import ORACLE_COSTS
 from .named_arrays import NamedArrays, extract_section, join_sections
 from .phases import Phases
+from .problem.active_set import variable_sizes_of
 from .problem.problem import HostProblem
 
 __all__ = [
@@ -103,6 +104,11 @@ class Run(NamedTuple):
     def steps(self) -> int:
         """Number of iterations."""
         return int(self.status.step)
+
+    @property
+    def growths(self) -> np.ndarray:
+        """Magnitude of each variable, in units of its size at the start."""
+        return np.abs(self.x) / variable_sizes_of(self.x if self.start is None else self.start)
 
     def with_ending(self, ending: Ending, cause: str | None = None) -> Run:
         """Return this run with another ending. By default its `cause` stays."""

@@ -59,7 +59,7 @@ class Restarts:
     @np.errstate(all="ignore")
     def _restart_beyond_infinity(self, run: Run) -> Run | None:
         """Restart where the variables that have run away have the other sign, if the value goes on falling there."""
-        is_huge = np.abs(run.x) > MIN_GROWTH * variable_sizes_of(run.x if run.start is None else run.start)
+        is_huge = run.growths > MIN_GROWTH
         mirrored = np.where(is_huge, MIRROR_FACTOR * run.x, run.x)
         is_lower = is_huge.any() and FeasibleMoves(self.problem, run.x).value_if_feasible(mirrored) < run.value
         return self.try_starts(run, [mirrored], MIN_RELATIVE_DECREASE) if is_lower else None

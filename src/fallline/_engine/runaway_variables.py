@@ -60,6 +60,12 @@ class _Profile:
     def __post_init__(self) -> None:
         self.is_leader = np.arange(len(self.run.x)) == self.leader
         self.floors = [_Floor(1.0, self.run.x, 0.0)]
+        self.rates = None  # of each variable with the leader, along the floor
+        if self.hessian is not None:
+            follows = ~self.is_leader & (self.hessian.diagonal() > 0)
+            units, block = unit_diagonal_block(self.hessian, follows)
+            self.rates = self.is_leader.astype(float)
+            self.rates[follows] = -units * np.linalg.lstsq(block, units * self.hessian[follows, self.leader])[0]
 
     def jump(self, origin: _Floor, factor: float) -> _Floor:
         """Return the floor at `factor` times the leader of `origin`, by one descent. It may end in another valley."""
@@ -83,12 +89,8 @@ class _Profile:
     def _guess_tangents(self, x: np.ndarray) -> Iterator[np.ndarray]:
         """Yield moves along the floor that double the leader: a scaling, and the one that the Hessian predicts."""
         yield self.has_grown * x
-        if self.hessian is not None:
-            follows = ~self.is_leader & (self.hessian.diagonal() > 0)
-            units, block = unit_diagonal_block(self.hessian, follows)
-            rates = self.is_leader.astype(float)
-            rates[follows] = -units * np.linalg.lstsq(block, units * self.hessian[follows, self.leader])[0]
-            yield x[self.leader] * rates
+        if self.rates is not None:
+            yield x[self.leader] * self.rates
 
     def refine_minimum(self) -> None:
         """Add the floor at the vertex of the parabola through the run's end and the nearest floors."""
@@ -157,8 +159,7 @@ def _measure_growths(problem: HostProblem, run: Run, flatness: Flatness) -> np.n
     x = run.x
     is_float32 = problem.machine_epsilon > np.finfo(float).eps
     min_growth = MIN_FLOAT32_GROWTH if is_float32 and not problem.route.descends_first else MIN_GROWTH
-    growths = np.abs(x) / variable_sizes_of(x if run.start is None else run.start)
-    growths[growths <= min_growth] = 0
+    growths = np.where(run.growths > min_growth, run.growths, 0)
 
     # The start itself may have run away, in a search for initial values or in an earlier call.
     if flatness.flat_direction is not None:
@@ -214,5 +215,5 @@ def _search_profile(profile: _Profile, decades: int, negligible: float) -> np.nd
 
 def is_still_in_valley(run: Run, runaway: Run) -> bool:
     """Return whether a `run` that went on from a `runaway` one has huge variables too, and has hardly gained."""
-    has_grown = run.start is not None and np.any(np.abs(run.x) > MIN_GROWTH * variable_sizes_of(run.start))
+    has_grown = np.any(run.growths > MIN_GROWTH)
     return bool(has_grown and runaway.value - run.value <= _MAX_VALLEY_GAIN * abs(run.value))
