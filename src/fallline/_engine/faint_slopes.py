@@ -1,7 +1,8 @@
 """Slopes along directions whose curvature is too faint for the Hessian, as in a polynomial of timestamps.
 
 Such a direction looks like a symmetry. Only a far move shows its slope, and that move must be conjugate to all curved
-directions to more digits than the Hessian has. Values at ever larger distances supply these digits.
+directions to more digits than the Hessian has. Values at ever larger distances supply these digits. Where
+even they cannot, an end on such data is no success, since its level direction may be the next power of the polynomial.
 """
 
 import numpy as np
@@ -23,6 +24,7 @@ _MAX_DOUBTFUL_CURVATURE = 1e-3  # in a Hessian with a unit diagonal; differences
 _PROBE_RISE_IN_TOLERANCES = 100  # It is far above the noise, and a likelihood is still about quadratic.
 _MAX_OVERSHOOT = 10  # of that rise, by a step that has grown
 _MAX_ROUNDING = 1e-3  # relative error of the value, from the rounding of the large terms at a far point
+_MAX_FAINT_CURVATURE = 1e-12  # If a column adds so little to the others, its square may add less than its rounding.
 _GROWTH = 30  # of a step; its curvature may have been lost in the noise so far
 _MOVE_FRACTIONS = (1, 1 / 4, 1 / 16, 1 / 64)  # of the way to the vertex of a parabola, which may fit poorly
 _MIN_GAIN_IN_NOISES = 10  # The best of a dozen values is up to three deviations too low, and their estimate is rough.
@@ -33,7 +35,11 @@ _MIN_GAIN_IN_TOLERANCES = 10  # A descent may stall so far above its minimum.
 def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None) -> UnexplainedFlatness | None:
     """Minimize along the directions that look flat, each after making it conjugate to the earlier ones."""
     is_numerical = isinstance(problem.objective.function, Numerical)
-    if hessian is None or not (is_numerical or len(run.x) <= _MAX_EXACT_VARIABLES):
+    if hessian is None:
+        return None
+    diagonal = np.abs(hessian.diagonal())
+    has_cancelling_terms = _MAX_FAINT_CURVATURE * (diagonal @ run.x**2) > abs(run.value)
+    if not (is_numerical or len(run.x) <= _MAX_EXACT_VARIABLES or has_cancelling_terms):
         return None
     is_used = (hessian.diagonal() > 0) & (problem.lower < run.x) & (run.x < problem.upper)
     units, block = unit_diagonal_block(hessian, is_used)
@@ -45,7 +51,7 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
     rows[:, is_used] = (units[:, None] * axes * np.sqrt(2 * rise / np.maximum(curvatures, MAX_NULL_CURVATURE))).T
     num_doubtful = min(np.count_nonzero(curvatures <= _MAX_DOUBTFUL_CURVATURE), _MAX_DIRECTIONS) if is_numerical else 0
     flat, curved = np.split(rows, [max(np.count_nonzero(curvatures <= MAX_NULL_CURVATURE), num_doubtful)])
-    max_steps = _MAX_ROUNDING * np.sqrt(abs(run.value) / np.abs(hessian.diagonal())) / problem.machine_epsilon
+    max_steps = _MAX_ROUNDING * np.sqrt(abs(run.value) / diagonal) / problem.machine_epsilon
     value_at = FeasibleMoves(problem, run.x).value_if_feasible
     x, level = run.x, run.value
 
@@ -57,6 +63,7 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
         backward = value_at(x - step)
         return (forward - backward) / 2, forward + backward - 2 * level
 
+    far_curvatures = []  # in the units of the Hessian with a unit diagonal
     for step in flat[::-1][:_MAX_DIRECTIONS]:
         while True:
             slope, curvature = fit_parabola(step)
@@ -65,7 +72,8 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
                 slope, curvature = fit_parabola(step)
             if not (curvature <= rise and np.all(_GROWTH * np.abs(step) < max_steps) and step.any()):
                 break
-            step = np.fmin(np.sqrt(_MAX_OVERSHOOT * rise / np.float64(curvature)), _GROWTH) * step
+            step = (min(np.sqrt(_MAX_OVERSHOOT * rise / curvature), _GROWTH) if curvature > 0 else _GROWTH) * step
+        far_curvatures.append(abs(curvature) / (diagonal @ step**2))
         if curvature > rise:
             curved = np.vstack([curved, step * np.sqrt(2 * rise / curvature)])
 
@@ -78,7 +86,22 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
             if gain > 0 and gain > _MIN_GAIN_IN_NOISES * measure_noise(FeasibleMoves(problem, best), best - x):
                 x, level = best, level - gain
 
-    if run.value - level <= _MIN_GAIN_IN_TOLERANCES * problem.tolerance * abs(run.value):
-        return None
-    reason = "the loss still falls along a nearly flat direction: center and scale the data"
-    return UnexplainedFlatness(reason, "plateau", [x])
+    if run.value - level > _MIN_GAIN_IN_TOLERANCES * problem.tolerance * abs(run.value):
+        reason = "the loss still falls along a nearly flat direction: center and scale the data"
+        return UnexplainedFlatness(reason, "plateau", [x])
+    if len(flat) and _may_rounding_hide_slope(problem, run, diagonal @ run.x**2, np.array(far_curvatures)):
+        reason = "rounding errors may hide a slope along a nearly flat direction: center and scale the data"
+        return UnexplainedFlatness(reason, "plateau", [])
+    return None
+
+
+def _may_rounding_hide_slope(problem: HostProblem, run: Run, terms: float, far_curvatures: np.ndarray) -> bool:
+    """Return whether a level direction lies beside a faint one, or the noise of the `terms` drowns all probes."""
+    epsilon = problem.machine_epsilon
+    is_level = far_curvatures <= (epsilon / _MAX_ROUNDING) ** 2
+    if is_level.any() and np.any(far_curvatures[~is_level] < _MAX_FAINT_CURVATURE):
+        return True
+
+    # A nearly exact fit is noisy too, but its terms are no larger than its data.
+    is_noisy = epsilon * np.sqrt(terms / abs(run.value)) > _PROBE_RISE_IN_TOLERANCES * problem.tolerance
+    return is_noisy and epsilon * terms > abs(problem.objective.value(problem.clip_to_bounds(0 * run.x)))

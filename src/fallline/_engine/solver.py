@@ -351,7 +351,7 @@ class DefaultSolver:
         if dormant:
             return dormant
         slope = find_faint_slope(problem, run, flatness.hessian)
-        if slope and not np.allclose(slope.restarts[0], run.x, rtol=_MAX_CURVED_MOVE):
+        if slope and not all(np.allclose(x, run.x, rtol=_MAX_CURVED_MOVE) for x in slope.restarts):
             return slope
         return find_runaway_variables(problem, run, flatness, descend) or slope or probe_units().finding
 

@@ -100,7 +100,7 @@ class ProblemSpec:
         The precision follows JAX's current 64-bit setting. The result's `traced()` returns the problem in the form for
         JAX, including any constraints, or None if JAX cannot trace it.
         """
-        objective, constraints = self._objective_and_constraints()
+        objective, constraints = self.split_off_constraints()
 
         x, rebuild = inputs.split_parameters(inputs.integers_to_floats(self.x0))
 
@@ -132,7 +132,7 @@ class ProblemSpec:
 
         return dataclasses.replace(unconstrained_problem, constraints=flat_constraints, traced=traced)
 
-    def _objective_and_constraints(self) -> tuple[Problem, object]:
+    def split_off_constraints(self) -> tuple[Problem, object]:
         """Return the objective as a `Problem`, and the constraints.
 
         The constraints come either from the argument `constraints`, or from the problem itself if it is `Constrained`.
