@@ -2,6 +2,7 @@
 
 import itertools
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -1001,9 +1002,9 @@ def test_a_minimum_that_float32_cannot_hold_is_no_success(x32, rate):
 
 
 @pytest.mark.slow
-def test_a_global_minimum_that_float32_cannot_hold_is_no_success(x32):
+def test_a_global_minimum_of_a_numpy_function_keeps_its_size_beyond_float32(x32):
     solution = fl.global_minimize(lambda x: float(x[0] / 1e50 - 2) ** 2, [1e49], [1e51])
-    assert not solution.success and solution.x64[0] == pytest.approx(2e50)
+    assert solution.success and solution.x[0] == pytest.approx(2e50)
 
 
 @pytest.mark.parametrize("seed", [5, 6])
@@ -1285,3 +1286,39 @@ def test_a_poisson_fit_of_growth_on_raw_years_succeeds_with_its_tiny_factor():
     counts = np.random.default_rng(1).poisson(3000 * np.exp((years - 1970) / 33))
     fit = fl.fit(lambda t, a, tau: a * np.exp(t / tau), years, counts, loss="poisson")
     assert fit.success and fit.x["tau"] == pytest.approx(33, rel=0.01)
+
+
+def draw_polynomial_of_timestamps(degree, span, num_further_columns=0):
+    random = np.random.default_rng(0)
+    fractions = np.linspace(-1, 1, 50)
+    further_columns = random.standard_normal((50, num_further_columns))
+    y = np.polyval([1, 0.7, 0.5, 3][-degree - 1 :], fractions) + 0.05 * random.standard_normal(50)
+    _, (least,), *_ = np.linalg.lstsq(np.hstack([np.vander(fractions, degree + 1), further_columns]), y)
+    return np.hstack([np.vander(1.7e12 + span * fractions / 2, degree + 1), further_columns]), y, least
+
+
+@pytest.mark.parametrize(
+    ("degree", "span", "num_further_columns"), [(2, 1e3, 0), (3, 6e4, 0), (3, 1e6, 0), (3, 1e7, 0), (2, 1e3, 12)]
+)
+def test_a_polynomial_of_milliseconds_does_not_succeed_without_a_term_that_rounding_hides(
+    x64, degree, span, num_further_columns
+):
+    rows, y, least = draw_polynomial_of_timestamps(degree, span, num_further_columns)
+    solution = fl.minimize(lambda p: jnp.sum((rows @ p - y) ** 2), np.zeros(rows.shape[1]))
+    assert not solution.success or solution.value == pytest.approx(least, rel=0.01)
+
+
+def test_a_function_that_rounds_its_minimum_away_has_no_success_without_64_bits(x32):
+    years = np.arange(1990.0, 2025)
+    y = np.polyval([1e-3, 0.02, 1, 5], years - 2007) + 0.1 * np.random.default_rng(0).standard_normal(35)
+    solution = fl.minimize(lambda p: jnp.sum((jnp.dot(np.vander(years, 4), p) - y) ** 2), np.zeros(4))
+    assert not solution.success and "jax_enable_x64" in str(solution.status)
+    np.testing.assert_allclose(solution.x, np.polyfit(years, y, 3), rtol=1e-3)
+
+
+def test_an_equinox_model_in_float64_keeps_its_digits_without_64_bits(x32):
+    class Clock(eqx.Module):
+        origin: np.ndarray
+
+    solution = fl.minimize(lambda clock: (clock.origin[0] - 1.7e9 - 37.3) ** 2 + 1, Clock(np.array([1.7e9])))
+    assert solution.success and solution.x.origin[0] - 1.7e9 == pytest.approx(37.3)

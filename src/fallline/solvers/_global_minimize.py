@@ -40,7 +40,8 @@ from ..core.results.result import suppress_divergence_warnings
 from ..core.results.solution import Solution
 from ..core.running.progress import check_progress_option, compile_clock
 from ..parts.workers import Workers, check_workers
-from ._results import build_solution, finalize_solution, needs_64_bits, withdraw_if_out_of_range
+from ._default_precision import review_for_float32
+from ._results import build_solution, finalize_solution
 
 __all__ = ["global_minimize"]
 
@@ -151,9 +152,9 @@ def global_minimize(
         batch_objective = None if batches is None else functools.partial(_evaluate_until, batches)
         outcome = solve_globally(host, options, start_time, objective=batch_objective)
         answer = Answer(DefaultSolver(host), outcome.solved, outcome.minima)
+        keeps_64_bits = False
         if has_32_bit_result:
-            answer = withdraw_if_out_of_range(answer)
-        keeps_64_bits = has_32_bit_result and needs_64_bits(host, answer.best.run)
+            answer, keeps_64_bits = review_for_float32(dataclasses.replace(spec, problem=problem), answer)
         solution = build_solution(answer.solver, answer.best, answer.minima)
 
     warnings = solution.warnings + (() if batches is None else batches.warnings)

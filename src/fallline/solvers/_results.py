@@ -11,12 +11,10 @@ import numpy as np
 from jaxtyping import PyTree
 
 from .._engine.account import logging_stage
-from .._engine.answer import Answer
 from .._engine.loop import HostState, Run
 from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.differences import Numerical
 from .._engine.problem.problem import HostProblem
-from .._engine.rounding import default_tolerance
 from .._engine.solved import Solved
 from .._engine.solver import DefaultSolver
 from .._engine.whole_call import RoundedPoint
@@ -33,15 +31,7 @@ from ..core.tracing._widening import narrow_array
 from ._intervals import Profiler, add_intervals_at_bounds, build_refit, limit_refits
 from .covariance import Uncertainty, estimate_uncertainty
 
-__all__ = [
-    "Outcome",
-    "build_solution",
-    "export_to_torch",
-    "finalize_solution",
-    "needs_64_bits",
-    "round_solution",
-    "withdraw_if_out_of_range",
-]
+__all__ = ["Outcome", "build_solution", "export_to_torch", "finalize_solution", "round_solution"]
 
 _MAX_COSTLY_PROFILES = 100  # parameters; a larger model is rarely read one parameter at a time
 _MAX_COSTLY_FIT_PARAMETERS = 3000  # Beyond, their Jacobian would take minutes.
@@ -180,49 +170,6 @@ def round_solution(solution: Solution, problem: HostProblem, rounded: RoundedPoi
         multistart=solution.multistart and dataclasses.replace(solution.multistart, best_value=float(value)),
         x64=problem.rebuild(solution.state.x),
     )
-
-
-@np.errstate(all="ignore")
-def withdraw_if_out_of_range(answer: Answer) -> Answer:
-    """Take back the success of a point that overflows in float32, or whose value changes as it underflows."""
-    run = answer.best.run
-    narrow_x = run.x.astype(np.float32)
-    is_out_of_range = np.isinf(narrow_x) | (np.abs(narrow_x) < np.finfo(np.float32).tiny)
-    narrowed = np.where(is_out_of_range, narrow_x, run.x)
-    if answer.best.termination is not Ending.CONVERGED or np.array_equal(narrowed, run.x):
-        return answer
-
-    if np.isfinite(narrowed).all():
-        rise = answer.solver.problem.objective.uncounted_value(narrowed) - run.value
-        if rise <= np.finfo(np.float32).eps * max(abs(run.value), abs(run.first_value - run.value)):
-            return answer
-    return answer.without_success(
-        "float32 cannot hold this point, which is in `x64`: center and scale the data, "
-        "or call jax.config.update('jax_enable_x64', True) first"
-    )
-
-
-@np.errstate(all="ignore")
-def needs_64_bits(problem: HostProblem, run: Run) -> bool:
-    """Return whether float32 would noticeably change the value or the feasibility of a minimum, as on timestamps."""
-    rounded = run.x.astype(np.float32).astype(np.float64)
-    if run.status.ending is not Ending.CONVERGED or np.array_equal(rounded, run.x):
-        return False
-    tolerance = default_tolerance(float(np.finfo(np.float32).eps))
-    clipped = problem.clip_to_bounds(rounded)
-    violations = np.abs(clipped - rounded)
-    if problem.constraints is not None:
-        added_excess = problem.constraints.excess(clipped) - problem.constraints.excess(run.x)
-        violations = np.append(violations, np.abs(added_excess))
-    if violations.max() > tolerance:
-        return True
-
-    # Beside a minimum of 0 every change is relatively large, so the scale is then the run's gain, or at most 1.
-    change = abs(problem.value_if_allowed(clipped) - run.value)
-    gain = abs(run.first_value - run.value)
-    scale_at_zero = min(gain, 1) if gain > change else 1
-    scale = abs(run.value) if abs(run.value) > tolerance * change else scale_at_zero
-    return not change <= tolerance * scale
 
 
 def finalize_solution(

@@ -54,13 +54,12 @@ from ..parts._ignored import warn_of_ignored_options
 from ..parts.tuning.tuned import Tuned
 from ..parts.workers import Workers, check_workers
 from ._blocked_run import raise_if_blocked
+from ._default_precision import review_for_float32
 from ._results import (
     Outcome,
     build_solution,
     finalize_solution,
-    needs_64_bits,
     round_solution,
-    withdraw_if_out_of_range,
 )
 from ._routes import run_by_route
 from .review import review_bilevel_training, review_final_point
@@ -365,8 +364,7 @@ def _run_default_on_host(
         answer = solve_call(spec, solver, starts, workers, None if checkpoint is None else Checkpoint.of(checkpoint))
         keeps_64_bits = False
         if has_32_bit_result and problem.dtype == np.float64:
-            answer = withdraw_if_out_of_range(answer)
-            keeps_64_bits = needs_64_bits(answer.solver.problem, answer.best.run)
+            answer, keeps_64_bits = review_for_float32(spec, answer)
         with jax.enable_x64(answer.rounded is not None or jax.config.read("jax_enable_x64")):
             solution = build_solution(answer.solver, answer.best, answer.minima)
             raise_if_blocked(answer.solver.problem, answer.best.run)

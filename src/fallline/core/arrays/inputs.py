@@ -514,8 +514,10 @@ def integers_to_floats(x0: PyTree) -> PyTree:
 
 def is_float64(x0: PyTree) -> bool:
     """Whether a starting point has only Python's numbers and float64 or complex128 arrays."""
-    if is_nnx_module(x0) or _has_equinox_module(x0):
+    if is_nnx_module(x0):
         return False
+    if _has_equinox_module(x0):
+        x0 = jax.tree.leaves(eqx.filter(x0, eqx.is_inexact_array))
     leaves = jax.tree.leaves(integers_to_floats(x0))
     return all(type(leaf) in (float, complex) or getattr(leaf, "dtype", object) in _64_BIT_FLOATS for leaf in leaves)
 
