@@ -43,6 +43,7 @@ _SHORT_STEP_IN_LENGTHS = 1e-3  # It leaves ten digits of a second difference.
 _MAX_NOISE_AT_SHORT_STEP = 1e-3  # of the second difference; more makes the error bound so large that it hides descents
 _MAX_CURVATURE_MISMATCH = 1e-6  # relative; noise that was not measured spoils more digits at the short step
 _MAX_UNEXPLAINED_RATIO = 100  # of the roughness to the known noise; two estimates of one noise differ far less
+_SAMPLE_ROUNDINGS = 10  # the rounding error of a short sum, in machine epsilons
 
 # Limits within which the high-order differences of samples count as noise.
 _MAX_RATIO_BETWEEN_ORDERS = 4  # of the largest to the smallest estimate
@@ -84,8 +85,15 @@ def estimate_noise(
         if _noise_deviation(values, order=3) > _MAX_RATIO_BETWEEN_ORDERS * deviation:
             more_values = np.array([*values, *sample(step, range(7, 13))])
             values = more_values if np.isfinite(more_values).all() else values
-        return 2 * float(_noise_deviation(values, order=4))
+        return _noise_level(values)
     return 0.0
+
+
+def _noise_level(values: np.ndarray) -> float:
+    """Return twice the deviation of the noise at the first of the `values`, or 0 if it belongs to far larger ones."""
+    deviation = float(_noise_deviation(values, order=4))
+    sizes = np.linalg.norm(values, axis=1)
+    return 0.0 if 0 < sizes[0] < deviation < _SAMPLE_ROUNDINGS * FLOAT64_EPS * sizes.max() else 2 * deviation
 
 
 def _noise_deviation(values: np.ndarray, order: int) -> np.floating:
@@ -127,7 +135,7 @@ def estimate_noise_over_step(
     # True noise gives similar estimates at all orders, and is small compared with the range of the values.
     orders_agree = max(deviations) <= _MAX_RATIO_BETWEEN_ORDERS * min(deviations)
     if orders_agree and fourth_order_deviation <= max_relative_noise * np.linalg.norm(np.ptp(values, axis=0)):
-        return 2 * float(fourth_order_deviation)
+        return _noise_level(values)
 
     # Samples that turn more often than at a kink show noise on a plateau, or a fast oscillation. Only noise shows on a
     # short line too.
