@@ -24,7 +24,8 @@ _MAX_DOUBTFUL_CURVATURE = 1e-3  # in a Hessian with a unit diagonal; differences
 _PROBE_RISE_IN_TOLERANCES = 100  # It is far above the noise, and a likelihood is still about quadratic.
 _MAX_OVERSHOOT = 10  # of that rise, by a step that has grown
 _MAX_ROUNDING = 1e-3  # relative error of the value, from the rounding of the large terms at a far point
-_MAX_FAINT_CURVATURE = 1e-12  # If a column adds so little to the others, its square may add less than its rounding.
+_MIN_VISIBLE_CURVATURE = 1e-24  # Along a fainter direction, the rounding of the terms soon exceeds the gain.
+_MIN_CANCELLATION = 1e12  # of the terms over the value; with less, the next power of a polynomial is visible
 _GROWTH = 30  # of a step; its curvature may have been lost in the noise so far
 _MOVE_FRACTIONS = (1, 1 / 4, 1 / 16, 1 / 64)  # of the way to the vertex of a parabola, which may fit poorly
 _MIN_GAIN_IN_NOISES = 10  # The best of a dozen values is up to three deviations too low, and their estimate is rough.
@@ -38,8 +39,8 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
     if hessian is None:
         return None
     diagonal = np.abs(hessian.diagonal())
-    has_cancelling_terms = _MAX_FAINT_CURVATURE * (diagonal @ run.x**2) > abs(run.value)
-    if not (is_numerical or len(run.x) <= _MAX_EXACT_VARIABLES or has_cancelling_terms):
+    terms = diagonal @ run.x**2
+    if not (is_numerical or len(run.x) <= _MAX_EXACT_VARIABLES or terms > _MIN_CANCELLATION * abs(run.value)):
         return None
     is_used = (hessian.diagonal() > 0) & (problem.lower < run.x) & (run.x < problem.upper)
     units, block = unit_diagonal_block(hessian, is_used)
@@ -63,7 +64,7 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
         backward = value_at(x - step)
         return (forward - backward) / 2, forward + backward - 2 * level
 
-    far_curvatures = []  # in the units of the Hessian with a unit diagonal
+    known_curvatures = list(curvatures[len(flat) :])
     for step in flat[::-1][:_MAX_DIRECTIONS]:
         while True:
             slope, curvature = fit_parabola(step)
@@ -73,7 +74,7 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
             if not (curvature <= rise and np.all(_GROWTH * np.abs(step) < max_steps) and step.any()):
                 break
             step = (min(np.sqrt(_MAX_OVERSHOOT * rise / curvature), _GROWTH) if curvature > 0 else _GROWTH) * step
-        far_curvatures.append(abs(curvature) / (diagonal @ step**2))
+        known_curvatures.append(abs(curvature) / (diagonal @ step**2))
         if curvature > rise:
             curved = np.vstack([curved, step * np.sqrt(2 * rise / curvature)])
 
@@ -89,17 +90,19 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
     if run.value - level > _MIN_GAIN_IN_TOLERANCES * problem.tolerance * abs(run.value):
         reason = "the loss still falls along a nearly flat direction: center and scale the data"
         return UnexplainedFlatness(reason, "plateau", [x])
-    if len(flat) and _may_rounding_hide_slope(problem, run, diagonal @ run.x**2, np.array(far_curvatures)):
+    if len(flat) and _may_rounding_hide_slope(problem, run, terms, np.sort(known_curvatures)):
         reason = "rounding errors may hide a slope along a nearly flat direction: center and scale the data"
         return UnexplainedFlatness(reason, "plateau", [])
     return None
 
 
-def _may_rounding_hide_slope(problem: HostProblem, run: Run, terms: float, far_curvatures: np.ndarray) -> bool:
-    """Return whether a level direction lies beside a faint one, or the noise of the `terms` drowns all probes."""
+def _may_rounding_hide_slope(problem: HostProblem, run: Run, terms: float, curvatures: np.ndarray) -> bool:
+    """Return whether a level direction may be the next of the sorted `curvatures`, or the `terms` drown all probes."""
     epsilon = problem.machine_epsilon
-    is_level = far_curvatures <= (epsilon / _MAX_ROUNDING) ** 2
-    if is_level.any() and np.any(far_curvatures[~is_level] < _MAX_FAINT_CURVATURE):
+
+    # The curvatures of a polynomial's powers form a geometric sequence.
+    visible = curvatures[curvatures > (epsilon / _MAX_ROUNDING) ** 2]
+    if 1 < len(visible) < len(curvatures) and visible[0] * np.min(visible[:-1] / visible[1:]) < _MIN_VISIBLE_CURVATURE:
         return True
 
     # A nearly exact fit is noisy too, but its terms are no larger than its data.
