@@ -1322,3 +1322,35 @@ def test_an_equinox_model_in_float64_keeps_its_digits_without_64_bits(x32):
 
     solution = fl.minimize(lambda clock: (clock.origin[0] - 1.7e9 - 37.3) ** 2 + 1, Clock(np.array([1.7e9])))
     assert solution.success and solution.x.origin[0] - 1.7e9 == pytest.approx(37.3)
+
+
+def test_a_line_with_tiny_values_on_timestamps_keeps_its_digits(x32):
+    times = 1.7e9 + np.linspace(0, 60, 50)
+    y = 1e-4 * (times - times.mean()) + 1e-5 * np.random.default_rng(0).normal(size=50)
+    solution = fl.minimize(lambda p: jnp.mean((p[0] + p[1] * times - y) ** 2), np.zeros(2))
+    intercept, slope = map(float, solution.x)
+    assert solution.success and np.std(intercept + slope * times - y, mean=np.zeros(1)) < 1e-5
+
+
+@pytest.mark.parametrize("start", [[1.0, 1, 1], [2.300001, 0.7, 0.4]])
+def test_a_fit_that_is_exact_up_to_float32_succeeds_in_float32(x32, start):
+    times = np.linspace(0, 5, 50)
+    y = (2.3 * np.exp(-0.7 * times) + 0.4).astype(np.float32)
+    solution = fl.minimize(lambda p: jnp.sum((p[0] * jnp.exp(-p[1] * times) + p[2] - y) ** 2), np.array(start))
+    assert solution.success and isinstance(solution.x, jax.Array)
+
+
+def test_redundant_dummies_beside_a_cubic_of_years_keep_their_success(x64):
+    random = np.random.default_rng(0)
+    years, groups = random.integers(2000, 2021, 80) * 1.0, random.integers(0, 3, 80)
+    y = groups + 0.01 * (years - 2010) ** 2 + 0.1 * random.normal(size=80)
+    rows, centered = (np.hstack([np.vander(years - origin, 4), np.eye(3)[groups]]) for origin in (0, 2010))
+    least = np.sum((centered @ np.linalg.lstsq(centered, y)[0] - y) ** 2)
+    solution = fl.minimize(lambda p: jnp.sum((rows @ p - y) ** 2), np.zeros(7))
+    assert solution.success and solution.value == pytest.approx(least, rel=1e-5)
+
+
+def test_the_rounding_of_huge_values_nearby_does_not_excuse_an_uphill_step(x64):
+    rows, y, _ = draw_polynomial_of_timestamps(3, 1e8)
+    solution = fl.minimize(lambda p: float(np.sum((rows @ np.asarray(p) - y) ** 2)), np.zeros(4), steps=3)
+    assert solution.value <= y @ y

@@ -13,7 +13,9 @@ from ..core.results.status import Ending
 
 __all__ = ["review_for_float32"]
 
-_TOLERANCE = default_tolerance(float(np.finfo(np.float32).eps))
+_EPSILON = float(np.finfo(np.float32).eps)
+_TOLERANCE = default_tolerance(_EPSILON)
+_RELATIVE_ERROR = 10 * _EPSILON  # of a short sum in float32
 
 
 @np.errstate(all="ignore")
@@ -30,13 +32,18 @@ def review_for_float32(spec: ProblemSpec, answer: Answer) -> tuple[Answer, bool]
 
     rounded_value = problem.value_if_allowed(problem.clip_to_bounds(rounded)) if np.isfinite(rounded).all() else np.inf
     change = abs(rounded_value - run.value)
-    max_change = _TOLERANCE * _choose_scale(run, change)
-    if change <= max_change:
+
+    # A run that begins at a minimum of 0 has no gain by which to judge the change, so the value at 0 stands in.
+    data_size = abs(run.first_value - run.value)
+    if not _is_negligible(change, run.value, data_size):
+        data_size = np.fmax(data_size, abs(problem.value_if_allowed(problem.clip_to_bounds(0 * run.x)) - run.value))
+    if _is_negligible(change, run.value, data_size):
         return answer, _measure_added_violation(problem, run.x, rounded) > _TOLERANCE
+    if run.status.ending is not Ending.CONVERGED:
+        return answer, True
 
     plain_value = _compute_plain_value(spec, problem, run, rounded_value)
-    is_reproduced = abs(plain_value - run.value) <= max(abs(run.value), max_change)
-    if is_reproduced or run.status.ending is not Ending.CONVERGED:
+    if abs(plain_value - run.value) <= max(abs(run.value), _RELATIVE_ERROR * data_size):
         return answer, True
     reason = (
         f"float32 cannot hold this point, where your function gives {plain_value:.6g} for {run.value:.6g}: "
@@ -45,12 +52,10 @@ def review_for_float32(spec: ProblemSpec, answer: Answer) -> tuple[Answer, bool]
     return answer.without_success(reason), True
 
 
-def _choose_scale(run: Run, change: float) -> float:
-    """Return the size of the value. Beside a minimum of 0 any `change` is large, so the run's gain counts, up to 1."""
-    if abs(run.value) > _TOLERANCE * change:
-        return abs(run.value)
-    gain = abs(run.first_value - run.value)
-    return min(gain, 1) if gain > change else 1
+def _is_negligible(change: float, value: float, data_size: float) -> bool:
+    """Return whether a change is small beside the value, or for a value of about 0 beside the data and beside 1."""
+    is_zero = abs(value) <= _TOLERANCE * change
+    return change <= _TOLERANCE * abs(value) + (_TOLERANCE if is_zero else _RELATIVE_ERROR**2) * min(data_size, 1)
 
 
 def _measure_added_violation(problem: HostProblem, x: np.ndarray, rounded: np.ndarray) -> float:

@@ -36,7 +36,7 @@ _CALLS_PER_VARIABLE = 5000  # of a search without a proof, as in `blackbox.searc
 _FIRST_CALLS_PER_VARIABLE = 300  # of the search before a proof, which finds lower points itself
 _SEARCH_FRACTION = 0.1  # of the time for further searches, and as much for local runs, while a proof is open
 _LOCAL_SOLVER_FRACTION = 0.2  # of calls and time at most, for the default solver after a search without a proof
-_NOISE_CALLS = 3  # with which the result checks whether the function is noisy
+_FINAL_CALLS = 6  # with which the result checks whether the function is noisy, and what float32 does to its point
 _OVERTIME_SECONDS = 1.0  # seconds that the last local run may take beyond the limit
 # seconds of a short local run: at least, and as a fraction of the time so far
 _MIN_SHORT_RUN_SECONDS = 0.3
@@ -252,10 +252,9 @@ class _GlobalRun:
         starts = self._search_without_derivatives(max_search_calls, max_search_seconds)
 
         # The meter counts the local solver's calls of the user's function, and raises `CallsExhausted` at its limit.
-        # A few calls are reserved, because the caller finally tests whether the function is noisy.
         meter = options.meter
         if meter is not None:
-            meter.max_calls = math.inf if options.calls is None else options.calls - self._search_calls - _NOISE_CALLS
+            meter.max_calls = math.inf if options.calls is None else options.calls - self._search_calls - _FINAL_CALLS
             meter.should_stop = lambda: self._must_stop(_OVERTIME_SECONDS)
         with contextlib.suppress(CallsExhausted):
             if self._problem.constraints is not None:  # Short runs come first, to find feasible points.
@@ -282,7 +281,7 @@ class _GlobalRun:
             0 if is_compiled(self._problem) else min(_LOCAL_SOLVER_FRACTION * options.calls, 6 * n * n + 50 * n + 120)
         )
         calls_so_far = options.meter.calls if options.meter else 0
-        return max(options.calls - int(reserve) - _NOISE_CALLS - calls_so_far, 1)
+        return max(options.calls - int(reserve) - _FINAL_CALLS - calls_so_far, 1)
 
     # ---- the proof ---------------------------------------------------------------------------------
 
