@@ -10,6 +10,7 @@ import pytest
 from scipy import linalg, optimize, sparse
 
 import fallline as fl
+import fallline.compat.scipy as compat_scipy
 from fallline._engine.problem.factor import Factor
 
 # ---- detected patterns that lack entries -------------------------------------------------------------
@@ -271,7 +272,7 @@ def test_a_collapse_at_the_edge_of_the_domain_is_no_success_inside_jit():
     assert not found.success or found.value < 1e-6
 
 
-def test_a_model_that_was_jitted_in_float32_gets_advice_that_works():
+def test_a_model_that_was_jitted_in_float32_can_be_fitted():
     time = np.arange(8.0)
     weights = np.linspace(1, 2, 8)
 
@@ -281,10 +282,18 @@ def test_a_model_that_was_jitted_in_float32_gets_advice_that_works():
     with jax.enable_x64(False):
         jitted = jax.jit(model)
         signal = np.asarray(jitted(time, 2.0))
-        with pytest.raises(fl.InputError, match="another precision.*a copy"):
-            fl.fit(model, time, signal, p0=[1])
-        weights = weights.copy()
         assert fl.fit(model, time, signal, p0=[1]).x["a"] == pytest.approx(2)
+
+
+@pytest.mark.parametrize("minimize", [fl.minimize, compat_scipy.minimize], ids=["fallline", "scipy"])
+def test_a_jitted_loss_with_numpy_data_works_before_and_after_a_run_in_float64(x32, minimize):
+    time = np.arange(8.0)
+    signal = 3 + 2 * time
+    loss = jax.jit(lambda p: jnp.sum((p[0] + p[1] * time - signal) ** 2))
+    assert loss(np.zeros(2)) == signal @ signal
+    x = minimize(loss, np.zeros(2)).x
+    np.testing.assert_allclose(x, [3, 2], rtol=1e-5)
+    assert loss(x) < 1e-8
 
 
 def test_a_model_with_a_handler_is_checked_on_each_data_set_of_a_global_fit():

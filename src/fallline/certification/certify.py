@@ -5,6 +5,7 @@ The default solver gets its certificates from the same function of the engine, `
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import time
 from collections.abc import Callable
@@ -46,6 +47,7 @@ from ..core.results.calls import Calls
 from ..core.results.certificate import Certificate, Verdict
 from ..core.running._job import acting_together
 from ..core.running._ranks import find_ranks, warn_if_ranks_fit_alone
+from ..core.tracing._captured_precision import switching_to_64_bits
 
 __all__ = ["certify", "escape"]
 
@@ -219,8 +221,8 @@ def _certify_large_point_by_gradient(
     if has_constraint_arguments or isinstance(spec.problem, Constrained):
         return None
 
-    uses_float64 = jax.config.read("jax_enable_x64") or inputs.is_float64(spec.x0)
-    with full_precision(), jax.enable_x64(uses_float64):
+    precision = switching_to_64_bits(*spec.user_objects) if inputs.is_float64(spec.x0) else contextlib.nullcontext()
+    with full_precision(), precision:
         try:
             prepared = spec.prepare_for_jax()
         except InputError:  # The full examination calls the function without tracing, or reports the error.

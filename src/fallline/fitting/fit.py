@@ -23,6 +23,7 @@ from ..core.errors import InputError, check_choice, check_count, check_flag
 from ..core.objectives.constraint_forms import list_named_constraints
 from ..core.objectives.trial_errors import tolerating_trial_errors
 from ..core.running._job import accepts_run_options, current_stop_reason, mark_if_stopped
+from ..core.tracing._captured_precision import switching_to_64_bits
 from ._data_set_groups import Grouped, Stack
 from ._fits import Fits
 from ._proving import proof_time_limit, prove_global_minimum
@@ -190,7 +191,7 @@ def fit(
     constraint_list = [constraint for _, constraint in list_named_constraints(constraints)]
     declared_names = _collect_declared_names([*fixed, *shared], (p0, lower, upper))
 
-    with jax.enable_x64(True), full_precision():
+    with switching_to_64_bits(model), full_precision():
         function, all_data, reader = read_fit_arguments(model, x, y, p0, data, (sigma, sigma_x), by, declared_names)
         options = {"absolute_sigma": absolute_sigma, "loss": loss, "loss_scale": loss_scale, "nan_policy": nan_policy}
         all_data = dataclasses.replace(all_data, options=options)

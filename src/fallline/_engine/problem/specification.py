@@ -21,6 +21,7 @@ from ...core.objectives.prepared import PreparedProblem, prepare_problem
 from ...core.objectives.problem import Objective, Problem
 from ...core.objectives.trial_errors import tolerating_trial_errors
 from ...core.running.hosts import ProcessTeam
+from ...core.tracing._captured_precision import switching_to_64_bits
 from ...core.tracing._masked_derivatives import masking_derivatives
 from ...core.tracing.pointwise import needs_32_bits
 from ..plan import CostJudge
@@ -58,6 +59,13 @@ class ProblemSpec:
     may_clip_start: bool = True
     descends_first: bool | None = None
     statistics: Statistics | None = None
+
+    @property
+    def user_objects(self) -> list[object]:
+        """The objective, the constraints and the data, as the user has given them."""
+        objective = self.problem.fn if isinstance(self.problem, Objective) else self.problem
+        constraints = [constraint for _, constraint in list_named_constraints(self.constraints)]
+        return [objective, *constraints, *jax.tree.leaves(self.args)]
 
     def for_torch(self, call: TorchCall) -> ProblemSpec:
         """The same arguments in arrays, for a call in PyTorch. Its problem holds `args` and knows of `has_aux`."""
@@ -205,7 +213,7 @@ def open_host_problem(spec: ProblemSpec, *, may_use_float64: bool = True) -> Gen
     """
     with full_precision(), masking_derivatives(), tolerating_trial_errors():
         if may_use_float64 and not jax.config.read("jax_enable_x64") and inputs.is_float64(spec.x0):
-            with jax.enable_x64(True):
+            with switching_to_64_bits(*spec.user_objects):
                 try:
                     problem = spec.to_host_problem()
                 except InputError:

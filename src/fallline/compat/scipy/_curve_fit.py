@@ -96,7 +96,7 @@ def curve_fit(
     data = _prepare_data(xdata, ydata, sigma, check_finite, nan_policy)
     model = _WeightedModel(f, jac or kwargs.get("Dfun"), data, is_transposed=bool(kwargs.get("col_deriv")))
 
-    with scipy_call_context() as failures:
+    with scipy_call_context(f, jac) as failures:
         loss = as_loss(solver_options["loss"], solver_options["f_scale"])
         problem = model.build_problem(start, bounds, loss, solver_options["jac_sparsity"])
         point_count = len(problem.objective.function.values(problem.template))

@@ -6,10 +6,9 @@ import traceback
 from collections.abc import Generator
 from contextlib import contextmanager
 
-import jax
-
 from ..._engine.problem.domain_errors import FailureLog, is_domain_error, log_failures
 from ...core.running._interrupts import raising_interrupts
+from ...core.tracing._captured_precision import switching_to_64_bits
 
 __all__ = ["is_from_user", "is_numerical_breakdown", "scipy_call_context"]
 
@@ -17,9 +16,9 @@ _LIBRARIES = ("fallline", "numpy", "scipy")
 
 
 @contextmanager
-def scipy_call_context() -> Generator[FailureLog]:
-    """Set up one call of a function of SciPy's. JAX has 64 bits meanwhile, since the user's functions may use it."""
-    with jax.enable_x64(True), raising_interrupts(), log_failures() as failures:
+def scipy_call_context(*functions: object) -> Generator[FailureLog]:
+    """Set up one call of a function of SciPy's. JAX has 64 bits meanwhile, since the user's `functions` may use it."""
+    with switching_to_64_bits(*functions), raising_interrupts(), log_failures() as failures:
         yield failures
 
 

@@ -550,7 +550,7 @@ class MinimizeStages:
         """
         # The run's limit on the function calls does not apply any more.
         self.functions.objective.limit = np.inf
-        with scipy_call_context(), np.errstate(all="ignore"):
+        with scipy_call_context(*self.functions), np.errstate(all="ignore"):
             problem = self.problem
             if inconclusive := detect_changed_function(problem, x, value):
                 return {"certificate": inconclusive}

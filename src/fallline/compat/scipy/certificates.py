@@ -43,6 +43,6 @@ def certify(
     functions = functions_of(fun, args, jac, hess, hessp)
     x = vector("result", result.x if isinstance(result, OptimizeResult) else result)
     check_within_bounds(x, *split_bounds(bounds, len(x)))
-    with scipy_call_context(), reraising_callback_errors():
+    with scipy_call_context(*functions), reraising_callback_errors():
         problem = problem_of(functions, x, bounds, ())
         return certify_point(problem, x, None, CertificateLimits(key=0), time.perf_counter()).certificate

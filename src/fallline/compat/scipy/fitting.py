@@ -102,7 +102,7 @@ def least_squares(
 
     # A `jac` that is no function names a finite-difference scheme, such as "2-point".
     jacobian = bind(jac) if callable(jac) else jac
-    with scipy_call_context() as failures:
+    with scipy_call_context(fun, jac) as failures:
         problem = build_problem(bind(fun), x, jacobian, bounds, as_loss(loss, f_scale), jac_sparsity)
         result, _ = solve_problem(problem, max_nfev, callback, method, Tolerances(ftol, xtol, gtol))
 

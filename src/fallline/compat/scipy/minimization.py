@@ -125,7 +125,7 @@ def _set_status(result: OptimizeResult, method_name: str) -> None:
 
 def _run(stages: MinimizeStages, *, uses_scipy: bool) -> OptimizeResult:
     """Run the stages. If they fail after a function has raised an exception at a trial point, raise that exception."""
-    with scipy_call_context() as failures, np.errstate(all="ignore"):
+    with scipy_call_context(*stages.functions) as failures, np.errstate(all="ignore"):
         result = run_stages(stages, uses_scipy=uses_scipy)
     failures.raise_unless_avoided(has_succeeded=result.ending in (Ending.CONVERGED, Ending.INTERRUPTED))
     return result
