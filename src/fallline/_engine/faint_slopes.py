@@ -1,8 +1,8 @@
 """Slopes along directions whose curvature is too faint for the Hessian, as in a polynomial of timestamps.
 
 Such a direction looks like a symmetry. Only a far move shows its slope, and that move must be conjugate to all curved
-directions to more digits than the Hessian has. Values at ever larger distances supply these digits. Where
-even they cannot, an end on such data is no success, since its level direction may be the next power of the polynomial.
+directions to more digits than the Hessian has. Values at ever larger distances supply these digits. Where the
+next power of the polynomial would be too faint even for them, a level direction proves no symmetry.
 """
 
 import numpy as np
@@ -39,7 +39,7 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
     if hessian is None:
         return None
     diagonal = np.abs(hessian.diagonal())
-    terms = diagonal @ run.x**2
+    terms = float(diagonal @ run.x**2)
     if not (is_numerical or len(run.x) <= _MAX_EXACT_VARIABLES or terms > _MIN_CANCELLATION * abs(run.value)):
         return None
     is_used = (hessian.diagonal() > 0) & (problem.lower < run.x) & (run.x < problem.upper)
@@ -106,5 +106,5 @@ def _may_rounding_hide_slope(problem: HostProblem, run: Run, terms: float, curva
         return True
 
     # A nearly exact fit is noisy too, but its terms are no larger than its data.
-    is_noisy = epsilon * np.sqrt(terms / abs(run.value)) > _PROBE_RISE_IN_TOLERANCES * problem.tolerance
+    is_noisy = epsilon**2 * terms > (_PROBE_RISE_IN_TOLERANCES * problem.tolerance) ** 2 * abs(run.value)
     return is_noisy and epsilon * terms > abs(problem.objective.value(problem.clip_to_bounds(0 * run.x)))

@@ -8,14 +8,13 @@ from .._engine.loop import Run
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import ProblemSpec
 from .._engine.rounding import default_tolerance
+from .._engine.whole_call import FLOAT32_ERROR
 from ..core.objectives.problem import Objective
 from ..core.results.status import Ending
 
 __all__ = ["review_for_float32"]
 
-_EPSILON = float(np.finfo(np.float32).eps)
-_TOLERANCE = default_tolerance(_EPSILON)
-_RELATIVE_ERROR = 10 * _EPSILON  # of a short sum in float32
+_TOLERANCE = default_tolerance(float(np.finfo(np.float32).eps))
 
 
 @np.errstate(all="ignore")
@@ -43,7 +42,7 @@ def review_for_float32(spec: ProblemSpec, answer: Answer) -> tuple[Answer, bool]
         return answer, True
 
     plain_value = _compute_plain_value(spec, problem, run, rounded_value)
-    if abs(plain_value - run.value) <= max(abs(run.value), _RELATIVE_ERROR * data_size):
+    if abs(plain_value - run.value) <= max(abs(run.value), FLOAT32_ERROR * data_size):
         return answer, True
     reason = (
         f"float32 cannot hold this point, where your function gives {plain_value:.6g} for {run.value:.6g}: "
@@ -55,7 +54,7 @@ def review_for_float32(spec: ProblemSpec, answer: Answer) -> tuple[Answer, bool]
 def _is_negligible(change: float, value: float, data_size: float) -> bool:
     """Return whether a change is small beside the value, or for a value of about 0 beside the data and beside 1."""
     is_zero = abs(value) <= _TOLERANCE * change
-    return change <= _TOLERANCE * abs(value) + (_TOLERANCE if is_zero else _RELATIVE_ERROR**2) * min(data_size, 1)
+    return change <= _TOLERANCE * abs(value) + (_TOLERANCE if is_zero else FLOAT32_ERROR**2) * min(data_size, 1)
 
 
 def _measure_added_violation(problem: HostProblem, x: np.ndarray, rounded: np.ndarray) -> float:

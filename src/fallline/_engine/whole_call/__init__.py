@@ -8,6 +8,7 @@
 """
 
 from ..answer import RoundedPoint, withdraw_success
+from .rounding import FLOAT32_ERROR
 from .solve import solve_call
 
-__all__ = ["RoundedPoint", "solve_call", "withdraw_success"]
+__all__ = ["FLOAT32_ERROR", "RoundedPoint", "solve_call", "withdraw_success"]

@@ -20,11 +20,11 @@ from ..problem.problem import HostProblem
 from ..rounding import default_tolerance
 from ..solver import DefaultSolver
 
-__all__ = ["choose_after_rounding", "name_precision_if_doubtful"]
+__all__ = ["FLOAT32_ERROR", "choose_after_rounding", "name_precision_if_doubtful"]
 
 _EPSILON = float(np.finfo(np.float32).eps)
 _TOLERANCE = default_tolerance(_EPSILON)
-_RELATIVE_ERROR = 10 * _EPSILON  # of a short sum in float32
+FLOAT32_ERROR = 10 * _EPSILON  # relative, of a short sum
 _MAX_SENSITIVITY = 1e-5  # of the value; fitted rounding errors have at least 1/n for n rows
 _NOISE_MARGIN = 10  # times the scatter of the errors of float32, of which there are only a few samples
 _NOISE_OFFSETS = (10 * _EPSILON, -100 * _EPSILON, 1000 * _EPSILON)  # relative; they change every rounding
@@ -118,7 +118,7 @@ class _Rounding:
     def is_far_above_lowest(self, value: float) -> bool:
         """Return whether a value exceeds the lowest by a factor of two, and by more than float32 loses of the data."""
         excess = value - self._run.value
-        return excess > _MAX_SPURIOUS_GAIN * abs(value) and excess > _RELATIVE_ERROR * self._data_size
+        return excess > _MAX_SPURIOUS_GAIN * abs(value) and excess > FLOAT32_ERROR * self._data_size
 
     def has_same_value(self) -> bool:
         """Return whether both functions have one value at the point, up to the errors of float32."""
@@ -129,7 +129,7 @@ class _Rounding:
         error = compute_error(self.point)
         if not np.isfinite(error):
             return False
-        if abs(error) <= _RELATIVE_ERROR * abs(self.point.value) + _RELATIVE_ERROR**2 * self._decrease:
+        if abs(error) <= FLOAT32_ERROR * abs(self.point.value) + FLOAT32_ERROR**2 * self._decrease:
             return True
         nearby_errors = [compute_error(self._round(self.point.x * (1 + offset))) for offset in _NOISE_OFFSETS]
         return bool(abs(error) <= _NOISE_MARGIN * np.ptp([error, *nearby_errors]))
@@ -148,8 +148,8 @@ class _Rounding:
         excess = self.sensitivity - _MAX_SENSITIVITY * abs(self._run.value)
         if excess <= 0:
             return True
-        is_exact_fit = abs(self._run.value) <= _RELATIVE_ERROR**2 * self._data_size
-        return excess <= (_RELATIVE_ERROR if is_exact_fit else _RELATIVE_ERROR**2) * self._data_size
+        is_exact_fit = abs(self._run.value) <= FLOAT32_ERROR**2 * self._data_size
+        return excess <= (FLOAT32_ERROR if is_exact_fit else FLOAT32_ERROR**2) * self._data_size
 
     def is_feasible(self) -> bool:
         """Return whether the user's constraints at the point are violated by little more than the widened ones."""
@@ -164,7 +164,7 @@ class _Rounding:
                 return True
             terms = abs(wide_constraints.function.jacobian(x)) @ np.maximum(np.abs(x), 1)
             terms = terms + np.abs(wide_constraints.function.values(x))
-        return bool(np.all(added_violations <= _RELATIVE_ERROR * terms))
+        return bool(np.all(added_violations <= FLOAT32_ERROR * terms))
 
 
 def _choose_for_sensitive_point(rounding: _Rounding, wide: Answer, narrow: Answer) -> Answer:
@@ -192,7 +192,7 @@ def _recognize_lower_bound(problem: HostProblem, answer: Answer) -> Answer:
     run, certificate, *_ = answer.best
     if problem.lower_bound is None or certificate is None or certificate.verdict is Verdict.GLOBAL_MINIMUM:
         return answer
-    max_excess = _RELATIVE_ERROR * min(abs(run.first_value - run.value), 1)
+    max_excess = FLOAT32_ERROR * min(abs(run.first_value - run.value), 1)
     is_declared = problem.statistics is None  # A fit has its bound from its loss.
     if (
         not is_declared

@@ -22,7 +22,7 @@ def switching_to_64_bits(*arguments: object) -> Generator[None]:
         yield
         return
     reached = [item for root in arguments for item in (list_user_objects(root) if callable(root) else [root])]
-    arrays = [item for item in reached if type(item) is np.ndarray and item.dtype in (np.float64, np.int64)]
+    arrays = [item for item in reached if type(item) is np.ndarray and item.dtype.name in ("float64", "int64")]
     jitted = [item for item in reached if arrays and callable(item) and _is_jitted_by_user(item)]
 
     def drop_traces() -> None:
