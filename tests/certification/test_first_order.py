@@ -170,6 +170,7 @@ def test_negative_curvature_between_limits_without_multipliers_is_a_saddle():
     assert loss(lower_point(certificate)) < 1
 
 
+@pytest.mark.extended
 def test_compiled_code_reports_no_success_beyond_a_constraint_in_small_units():
     def solve(unit, target):
         total = {"type": "eq", "fun": lambda x: x.sum() / unit - target}
@@ -180,6 +181,7 @@ def test_compiled_code_reports_no_success_beyond_a_constraint_in_small_units():
     assert not jax.vmap(solve)(units.ravel(), targets.ravel()).any()
 
 
+@pytest.mark.extended
 def test_compiled_code_takes_no_violation_in_small_units_for_an_error_at_zero():
     """One sum cannot be 0 and at least 0.1. The run's own test misses that in a few draws, which vary by processor."""
 

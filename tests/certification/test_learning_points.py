@@ -168,6 +168,7 @@ def multinomial_loss(features, species, xp=np, penalty=0.0):
     return loss, np.zeros((rows.shape[1], 2))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
 @pytest.mark.parametrize("columns", [slice(4), slice(2, 4)], ids=["all", "petals"])
@@ -187,6 +188,7 @@ def test_one_separated_class_is_an_asymptote_at_margins_in_the_thousands():
     assert not found.success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
 def test_a_bound_that_stops_no_weight_leaves_the_asymptote(xp):
@@ -235,6 +237,7 @@ def test_separated_classes_in_numpy_are_no_kink():
     assert found.certificate.obstacle == "asymptote"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
 def test_a_loss_that_underflows_on_an_asymptote_is_no_kink(xp):
     flowers, species = datasets.load_iris(return_X_y=True)
@@ -277,6 +280,7 @@ def test_a_loss_that_underflows_under_constraints_is_no_minimum():
     assert found.value < 0 or not found.success
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rate", [4.0, 8.0])
 def test_a_huge_first_value_does_not_end_a_fit_on_an_asymptote(rate):
     times = np.linspace(0, 10, 30)

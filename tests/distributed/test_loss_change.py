@@ -84,6 +84,7 @@ def train_with_many_keys(features, labels, solver):
     return np.asarray(solutions.success), jax.vmap(problem.value)(solutions.x) / np.log(2)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("restart", [None, 1])
 def test_a_rare_class_with_huge_losses_cannot_hide_in_the_noise(restart):

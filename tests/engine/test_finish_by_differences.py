@@ -50,6 +50,7 @@ def test_a_minimum_of_value_zero_keeps_its_digits():
     np.testing.assert_allclose(solution.x, SIGNAL[:250], atol=1e-10)
 
 
+@pytest.mark.extended
 def test_a_descent_that_has_stalled_in_a_variable_with_a_tiny_unit_is_not_taken_for_converged():
     units = np.r_[1e-5, 1e-7, np.ones(98)]
 

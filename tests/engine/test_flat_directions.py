@@ -209,6 +209,7 @@ def saturation(p, t, xp):
     return p[0] * (1 - xp.exp(-p[1] * t)) + p[2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("model", "truth"), [(saturation, [-2, -0.2, 5]), (power_law, [-8, -0.5, 9])])
 def test_a_valley_that_float32_cannot_follow_is_no_success_under_vmap(x32, model, truth):
     y = model(truth, TIMES, np) + noise(40)
@@ -370,6 +371,7 @@ def test_a_dead_unit_keeps_its_success_inside_jit_although_it_could_lower_the_va
     assert jax.jit(lambda start: fl.minimize(loss, start))(jnp.array([1.0, 1, -1, -5])).success
 
 
+@pytest.mark.extended
 def test_a_peak_outside_the_data_is_no_success_under_vmap_unless_a_constraint_keeps_it_there(x64):
     y = 3 * np.exp(-((TIMES - 5) ** 2)) + 1 + noise(40)
 
@@ -389,6 +391,7 @@ def test_a_peak_outside_the_data_is_no_success_under_vmap_unless_a_constraint_ke
     assert np.all(~successes[3:] | (values[3:] < 0.1))
 
 
+@pytest.mark.extended
 def test_one_separated_class_is_no_success_under_vmap_but_an_edge_is(x64):
     random = np.random.default_rng(1)
     labels = np.arange(150) % 3
@@ -406,6 +409,7 @@ def test_one_separated_class_is_no_success_under_vmap_but_an_edge_is(x64):
     assert jax.vmap(solve)(tables).tolist() == [False, True, True, False]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("precision", ["x32", "x64"])
 def test_a_separated_class_is_no_success_under_vmap_although_newtons_step_leaves_its_asymptote(request, precision):
     request.getfixturevalue(precision)
@@ -444,6 +448,7 @@ def test_peanos_saddle_is_no_success_under_vmap_beside_a_kink(x64):
     assert jax.vmap(solve)(jnp.array([2.0, 1.0])).tolist() == [False, True]
 
 
+@pytest.mark.extended
 def test_a_flat_saddle_along_a_curved_constraint_is_no_success_under_vmap(x64):
     parabola = NonlinearConstraint(lambda p: p[1] - p[0] ** 2, 0, 0)
 
@@ -457,6 +462,7 @@ def test_a_flat_saddle_along_a_curved_constraint_is_no_success_under_vmap(x64):
     assert successes.tolist() == [False, True, False]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("obstacle", ["constraints", "kink"])
 def test_a_separated_class_is_no_success_under_vmap_with_constraints_or_a_kink(x64, obstacle):
     random = np.random.default_rng(0)
@@ -564,6 +570,7 @@ def cutoff(p, frequencies, xp):
     return p[0] / xp.sqrt(1 + (frequencies / p[1]) ** 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("unit", "height"), [(1e-6, 1e5), (1e-9, 1e-12)])
 @pytest.mark.parametrize(("model", "truth"), [(peak, [5, 4, 0.8, 1]), (cutoff, [5, 2])])
 def test_a_constant_is_no_success_if_the_heights_have_other_units_too(model, truth, unit, height):
@@ -638,6 +645,7 @@ def test_a_rotated_saddle_among_hundreds_of_variables_is_no_success_in_jit(x32):
     assert solve(1.0)
 
 
+@pytest.mark.extended
 def test_one_wrong_curve_among_eighty_is_no_success_in_jit(x32):
     @jax.jit
     def solve(times, curves, height):
@@ -662,6 +670,7 @@ def lorentzian(p, t, xp):
 PARABOLA = 3 - 0.1 * (TIMES - 5) ** 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("num_curves", [2, 60])
 def test_a_lorentzian_that_has_become_a_parabola_or_a_line_is_no_success_in_jit(x32, num_curves):
     @jax.jit
@@ -683,6 +692,7 @@ def test_a_lorentzian_that_has_become_a_parabola_or_a_line_is_no_success_in_jit(
         assert not success or abs(position - offset - 5) < 20
 
 
+@pytest.mark.extended
 def test_a_lorentzian_that_has_become_a_parabola_is_no_success_in_float32(x32):
     solution = fl.minimize(lambda p: jnp.sum((lorentzian(p, TIMES, jnp) - PARABOLA) ** 2), jnp.array([2, 5, 1, 0.5]))
     assert not solution.success
@@ -698,6 +708,7 @@ def least_error(matrix, rank):
     return np.sum(np.linalg.svd(matrix, compute_uv=False)[rank:] ** 2)
 
 
+@pytest.mark.extended
 def test_a_factorization_of_data_with_an_offset_reaches_the_svd_in_jit(x32):
     solve = jax.jit(factorize)
     for seed in range(15, 20):
@@ -708,6 +719,7 @@ def test_a_factorization_of_data_with_an_offset_reaches_the_svd_in_jit(x32):
         assert value == pytest.approx(least_error(matrix, 3), rel=1e-4)
 
 
+@pytest.mark.extended
 def test_a_radius_that_noise_has_shrunk_does_not_end_a_factorization_in_jit(x32):
     """Without a long step at their end, these runs can stop 0.4% to 11% above the least error."""
     solve = jax.jit(factorize)
@@ -719,6 +731,7 @@ def test_a_radius_that_noise_has_shrunk_does_not_end_a_factorization_in_jit(x32)
         assert value == pytest.approx(least_error(matrix, 3), rel=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("solve", "num_rows"), [(factorize, 12), (jax.jit(factorize), 12), (jax.jit(factorize), 120)])
 def test_factors_that_hide_tiny_data_in_their_rounding_errors_are_no_success(x32, solve, num_rows):
     random = np.random.default_rng(0)
@@ -872,6 +885,7 @@ def test_an_offset_does_not_excuse_an_exponential_that_has_become_a_line_in_jit(
     assert solve(decay([5, 0.4, 2], TIMES, np)).success
 
 
+@pytest.mark.extended
 def test_an_offset_does_not_excuse_a_peak_outside_the_data_in_jit(x32):
     def peak(p, t, xp):
         return p[0] * xp.exp(-0.5 * ((t - p[1]) / p[2]) ** 2) + p[3]
@@ -882,6 +896,7 @@ def test_an_offset_does_not_excuse_a_peak_outside_the_data_in_jit(x32):
         assert not solution.success or solution.x[1] == pytest.approx(true[1], abs=1)
 
 
+@pytest.mark.extended
 def test_a_factorization_of_large_data_leaves_the_saddle_near_its_start_in_jit(x32):
     random = np.random.default_rng(0)
     matrix = 1e6 * (random.normal(size=(70, 2)) @ random.normal(size=(2, 40)) + 0.1 * random.normal(size=(70, 40)))
@@ -890,6 +905,7 @@ def test_a_factorization_of_large_data_leaves_the_saddle_near_its_start_in_jit(x
     assert value == pytest.approx(least_error(matrix, 2), rel=1e-4)
 
 
+@pytest.mark.extended
 def test_small_entries_do_not_make_the_symmetry_of_large_factors_a_valley_in_jit(x32):
     solve = jax.jit(factorize)
     for seed in range(6):
@@ -1032,6 +1048,7 @@ def test_a_numpy_line_on_timestamps_succeeds_only_at_its_minimum(x64, seed, lowe
     assert not solution.success or solution.value == pytest.approx(least, rel=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("xp", "first_time", "level", "slope"), [(np, 0, 5e4, -700), (jnp, 1985, 4e6, 3e4)])
 def test_two_exponentials_in_a_curved_valley_toward_a_line_are_no_success(x64, xp, first_time, level, slope):
     centered = np.arange(36.0) - 17.5
@@ -1071,6 +1088,7 @@ def test_a_class_that_is_separated_by_a_thin_margin_or_on_timestamps_is_no_succe
     assert not fl.minimize(softmax_loss, np.zeros((4, 4)), args=data).success
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:64-bit numbers")
 @pytest.mark.parametrize("seed", [0, 3])
 def test_a_separated_class_on_timestamps_is_no_success_in_float32(x32, seed):
@@ -1087,6 +1105,7 @@ def test_overlapping_classes_on_timestamps_keep_their_success(x64):
     assert solution.success and solution.value == pytest.approx(expected.fun, rel=1e-6)
 
 
+@pytest.mark.extended
 def test_a_triangle_does_not_stay_thousands_of_widths_from_the_data(x64):
     years = np.linspace(2000, 2160, 120)
     y = 5 + 50 * np.exp(-0.5 * ((years - 2064) / 12) ** 2) + np.random.default_rng(0).normal(size=120)
@@ -1102,6 +1121,7 @@ DAYS = np.arange(-14.0, 15)
 NOISE = np.random.default_rng(402).normal(size=29)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("times", "degree", "level"),
     [(1.6e12 + 1e3 * DAYS, 1, 3e8), (2.46e6 + DAYS, 2, 800.0), (1.6e9 + 86400 * DAYS, 2, 3e8)],
@@ -1122,6 +1142,7 @@ def test_a_time_constant_does_not_run_away_beside_an_offset_that_has_grown_more(
     assert not solution.success or solution.value <= 40**2 * NOISE @ NOISE
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("level", "slope"), [(8e5, 900), (3e8, 40)])
 def test_a_sigmoid_that_has_become_a_line_is_no_success_beside_a_large_offset(x64, level, slope):
     powers, _ = np.linalg.qr(np.vander(DAYS, 4))
@@ -1149,6 +1170,7 @@ LIKELIHOODS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "origin", "span"), [("poisson", 1.7e9, 3e6), ("logistic", 2.46e6, 365)])
 def test_a_numpy_likelihood_of_raw_times_does_not_succeed_without_its_parabola(x64, name, origin, span):
     rng = np.random.default_rng(5)
@@ -1245,6 +1267,7 @@ def test_a_minimum_that_float32_would_spoil_keeps_its_digits(x32):
     assert solution.success and np.sum((intercept + slope * times - y) ** 2) == pytest.approx(least, rel=1e-6)
 
 
+@pytest.mark.extended
 def test_a_logistic_curve_of_raw_years_does_not_pass_for_a_redundant_exponential():
     years = np.arange(1970, 2021.0)
     y = 1e4 * np.exp((years - 1970) / 12 + 1e-4 * (years - 1970) ** 2)

@@ -39,6 +39,7 @@ def test_a_success_has_the_trend_of_a_poisson_panel():
     assert found.success and float(found.x[0]) == pytest.approx(best.params[0], abs=best.bse[0])
 
 
+@pytest.mark.extended
 def test_a_successful_monotone_fit_is_monotone():
     """Temperatures in kelvins rise by 0.08 per step. The tolerance of float32 would allow a fall of 0.04."""
     (y,) = tensors(290 + np.linspace(0, 3, 40) + 0.3 * np.random.default_rng(0).normal(size=40))

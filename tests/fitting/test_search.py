@@ -48,6 +48,7 @@ def test_a_local_fit_keeps_the_smaller_peak_and_warns():
         assert fit.x["m"] == pytest.approx(center, abs=0.3) and "residuals" in fit.warnings[0]
 
 
+@pytest.mark.extended
 def test_a_line_too_weak_to_be_seen_stays_at_its_start():
     y = peak(X, 0.1, 40, 3, 1) + 0.1 * noise(3, 100)
     hinted, local = (fl.fit(peak, X, y, [0.1, 40, 3, 1], fixed="s", local=local) for local in (False, True))

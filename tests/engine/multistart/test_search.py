@@ -336,6 +336,7 @@ def test_the_flat_minima_of_old_faithful_are_not_left_for_a_collapse():
     assert found.success and 1000 < found.value < 1029.37
 
 
+@pytest.mark.extended
 @pytest.mark.optimized
 def test_the_search_recovers_from_a_first_descent_that_collapses(dtype):
     """29 irises have petals 0.2 cm wide."""
