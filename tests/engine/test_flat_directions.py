@@ -1331,10 +1331,11 @@ def test_a_polynomial_of_milliseconds_does_not_succeed_without_a_term_that_round
     assert not solution.success or solution.value == pytest.approx(least, rel=0.01)
 
 
-def test_a_function_that_rounds_its_minimum_away_has_no_success_without_64_bits(x32):
+@pytest.mark.parametrize("start", [0.0, 1.0])
+def test_a_function_that_rounds_its_minimum_away_has_no_success_without_64_bits(x32, start):
     years = np.arange(1990.0, 2025)
     y = np.polyval([1e-3, 0.02, 1, 5], years - 2007) + 0.1 * np.random.default_rng(0).standard_normal(35)
-    solution = fl.minimize(lambda p: jnp.sum((jnp.dot(np.vander(years, 4), p) - y) ** 2), np.zeros(4))
+    solution = fl.minimize(lambda p: jnp.sum((jnp.dot(np.vander(years, 4), p) - y) ** 2), np.full(4, start))
     assert not solution.success and "jax_enable_x64" in str(solution.status)
     np.testing.assert_allclose(solution.x, np.polyfit(years, y, 3), rtol=1e-3)
 
@@ -1377,3 +1378,23 @@ def test_the_rounding_of_huge_values_nearby_does_not_excuse_an_uphill_step(x64):
     rows, y, _ = draw_polynomial_of_timestamps(3, 1e8)
     solution = fl.minimize(lambda p: float(np.sum((rows @ np.asarray(p) - y) ** 2)), np.zeros(4), steps=3)
     assert solution.value <= y @ y
+
+
+def test_an_exact_fit_without_a_value_at_zero_succeeds_from_its_own_answer(x32):
+    times = np.linspace(-3, 3, 61)
+    y = 5.1 * np.exp(-(((times - 0.3) / 0.7) ** 2))
+
+    def loss(p):
+        return jnp.sum((p[0] * jnp.exp(-(((times - p[1]) / p[2]) ** 2)) - y) ** 2)
+
+    assert fl.minimize(loss, np.array([5.1, 0.3, 0.7])).success
+
+
+def test_an_error_at_zero_does_not_discard_a_minimum_that_needs_64_bits(x32):
+    def loss(x):
+        if float(x[0]) < 6000:
+            raise KeyError("outside of the table")
+        return 1 + 1e6 * (float(x[0]) - 6562.8123) ** 2
+
+    solution = fl.minimize(loss, np.array([6562.8]))
+    assert solution.success and loss(solution.x) == pytest.approx(1) and not solution.warnings

@@ -5,11 +5,13 @@ import numpy as np
 
 from .._engine.answer import Answer
 from .._engine.loop import Run
+from .._engine.problem.domain_errors import log_failures
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import ProblemSpec
 from .._engine.rounding import default_tolerance
 from .._engine.whole_call import FLOAT32_ERROR
 from ..core.objectives.problem import Objective
+from ..core.objectives.trial_errors import tolerating_trial_errors
 from ..core.results.status import Ending
 
 __all__ = ["review_for_float32"]
@@ -29,14 +31,16 @@ def review_for_float32(spec: ProblemSpec, answer: Answer) -> tuple[Answer, bool]
     if not has_settled or np.array_equal(rounded, run.x):
         return answer, False
 
-    rounded_value = problem.value_if_allowed(problem.clip_to_bounds(rounded)) if np.isfinite(rounded).all() else np.inf
+    rounded_value = _probe(problem, rounded) if np.isfinite(rounded).all() else np.inf
     change = abs(rounded_value - run.value)
 
-    # A run that begins at a minimum of 0 has no gain by which to judge the change, so the value at 0 stands in.
-    data_size = abs(run.first_value - run.value)
-    if not _is_negligible(change, run.value, data_size):
-        data_size = np.fmax(data_size, abs(problem.value_if_allowed(problem.clip_to_bounds(0 * run.x)) - run.value))
-    if _is_negligible(change, run.value, data_size):
+    # Beside a minimum of 0 any change is relatively large, so it is then compared with the data, and with 1.
+    gain = abs(run.first_value - run.value)
+    is_tiny = change <= _TOLERANCE * abs(run.value) + FLOAT32_ERROR**2 * min(gain, 1)
+    data_size = gain if is_tiny else _measure_data_size(problem, run)
+    is_zero = abs(run.value) <= _TOLERANCE * change
+    max_change = _TOLERANCE * abs(run.value) + (_TOLERANCE if is_zero else FLOAT32_ERROR**2) * min(data_size, 1)
+    if change <= max_change:
         return answer, _measure_added_violation(problem, run.x, rounded) > _TOLERANCE
     if run.status.ending is not Ending.CONVERGED:
         return answer, True
@@ -51,10 +55,16 @@ def review_for_float32(spec: ProblemSpec, answer: Answer) -> tuple[Answer, bool]
     return answer.without_success(reason), True
 
 
-def _is_negligible(change: float, value: float, data_size: float) -> bool:
-    """Return whether a change is small beside the value, or for a value of about 0 beside the data and beside 1."""
-    is_zero = abs(value) <= _TOLERANCE * change
-    return change <= _TOLERANCE * abs(value) + (_TOLERANCE if is_zero else FLOAT32_ERROR**2) * min(data_size, 1)
+def _measure_data_size(problem: HostProblem, run: Run) -> float:
+    """Return the size of the data, as the value at 0 shows it. The run's gain would depend on the start."""
+    size = abs(_probe(problem, 0 * run.x) - run.value)
+    return size if 0 < size < np.inf else max(abs(run.first_value - run.value), 1)
+
+
+def _probe(problem: HostProblem, x: np.ndarray) -> float:
+    """Return the value at a point that the run has not chosen, or NaN if the function fails there."""
+    with log_failures(is_probing=True), tolerating_trial_errors():
+        return problem.value_if_allowed(problem.clip_to_bounds(x))
 
 
 def _measure_added_violation(problem: HostProblem, x: np.ndarray, rounded: np.ndarray) -> float:
