@@ -287,13 +287,35 @@ def test_a_model_that_was_jitted_in_float32_can_be_fitted():
 
 @pytest.mark.parametrize("minimize", [fl.minimize, compat_scipy.minimize], ids=["fallline", "scipy"])
 def test_a_jitted_loss_with_numpy_data_works_before_and_after_a_run_in_float64(x32, minimize):
-    time = np.arange(8.0)
-    signal = 3 + 2 * time
-    loss = jax.jit(lambda p: jnp.sum((p[0] + p[1] * time - signal) ** 2))
+    data = {"time": np.arange(8.0)}
+    signal = 3 + 2 * data["time"]
+    loss = jax.jit(lambda p, signal=signal: jnp.sum((p[0] + p[1] * data["time"] - signal) ** 2))
     assert loss(np.zeros(2)) == signal @ signal
     x = minimize(loss, np.zeros(2)).x
     np.testing.assert_allclose(x, [3, 2], rtol=1e-5)
     assert loss(x) < 1e-8
+
+
+def test_a_run_in_float64_leaves_the_objects_of_a_numpy_function_alone(x32):
+    class Settings:
+        __slots__ = ()
+
+        def __getattr__(self, name):
+            return {"offset": 1.0}[name]
+
+    class Simulator:
+        def __init__(self):
+            self.targets = np.array([3, 2], ">f8")  # as in a FITS file
+            self.weights = np.ones(2)
+            self.settings = Settings()
+
+        def __call__(self, x):
+            return float(self.weights @ (np.asarray(x) - self.targets) ** 2) + self.settings.offset
+
+        def clear_cache(self):
+            pytest.fail("This cache is the user's.")
+
+    np.testing.assert_allclose(fl.minimize(Simulator(), np.zeros(2)).x, [3, 2], rtol=1e-5)
 
 
 def test_a_model_with_a_handler_is_checked_on_each_data_set_of_a_global_fit():

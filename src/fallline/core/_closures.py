@@ -12,6 +12,8 @@ import sys
 import types
 from collections.abc import Callable, Iterator
 
+import numpy as np
+
 __all__ = [
     "closure_variables",
     "is_installed",
@@ -52,7 +54,9 @@ def list_captured_values(fn: types.FunctionType) -> list[object]:
 
 def _list_attributes(item: object) -> dict[str, object]:
     """Return the attributes that an object holds itself, in its dictionary or in slots."""
-    attributes = dict(getattr(item, "__dict__", {}))
+    attributes: dict[str, object] = {}
+    with contextlib.suppress(AttributeError):  # `getattr` would run the user's `__getattr__`.
+        attributes.update(object.__getattribute__(item, "__dict__"))
     if hasattr(type(item), "__slots__"):
         for name, slot in inspect.getmembers_static(type(item), inspect.ismemberdescriptor):
             with contextlib.suppress(AttributeError):
@@ -102,12 +106,12 @@ def _referenced_objects(item: object, is_user_code: Callable[[object], bool]) ->
     if isinstance(item, types.MethodType):
         return [item.__func__, item.__self__]
     if isinstance(item, types.FunctionType) and is_user_code(item):
-        return list_captured_values(item)
+        return [*list_captured_values(item), *(item.__defaults__ or ()), *(item.__kwdefaults__ or {}).values()]
     if isinstance(item, property | functools.cached_property | classmethod | staticmethod):
         return [getattr(item, name, None) for name in ("fget", "fset", "func", "__func__")]
     if type(item) in (list, tuple, dict, collections.OrderedDict):
         entries = itertools.islice(item.values() if isinstance(item, dict) else item, _MAX_SEARCHED_ENTRIES)  # pyright: ignore[reportArgumentType]
-        return [entry for entry in entries if callable(entry) or is_user_code(type(entry))]
+        return [entry for entry in entries if callable(entry) or type(entry) is np.ndarray or is_user_code(type(entry))]
 
     if isinstance(item, type | types.ModuleType):
         if not is_user_code(item):

@@ -5,7 +5,7 @@ then. Code that uses the array thus fails in the other precision, until those tr
 """
 
 import contextlib
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 
 import jax
 import numpy as np
@@ -13,6 +13,9 @@ import numpy as np
 from .._closures import list_user_objects
 
 __all__ = ["switching_to_64_bits"]
+
+_WIDE_DTYPES = (np.dtype(np.float64), np.dtype(np.int64))  # JAX cannot take those with the other byte order.
+_JITTED_TYPE = type(jax.jit(abs))
 
 
 @contextlib.contextmanager
@@ -22,12 +25,12 @@ def switching_to_64_bits(*arguments: object) -> Generator[None]:
         yield
         return
     reached = [item for root in arguments for item in (list_user_objects(root) if callable(root) else [root])]
-    arrays = [item for item in reached if type(item) is np.ndarray and item.dtype.name in ("float64", "int64")]
-    jitted = [item for item in reached if arrays and callable(item) and _is_jitted_by_user(item)]
+    arrays = [item for item in reached if type(item) is np.ndarray and item.dtype in _WIDE_DTYPES]
+    jitted = [item for item in reached if arrays and _is_jitted_by_user(item)]
 
     def drop_traces() -> None:
         for function in jitted:
-            function.clear_cache()  # pyright: ignore[reportFunctionMemberAccess]
+            function.clear_cache()  # pyright: ignore[reportAttributeAccessIssue]
 
     drop_traces()
     try:
@@ -40,8 +43,8 @@ def switching_to_64_bits(*arguments: object) -> Generator[None]:
         drop_traces()
 
 
-def _is_jitted_by_user(function: Callable[..., object]) -> bool:
-    return hasattr(type(function), "clear_cache") and not str(getattr(function, "__module__", "")).startswith("jax.")
+def _is_jitted_by_user(item: object) -> bool:
+    return type(item) is _JITTED_TYPE and not str(getattr(item, "__module__", "")).startswith("jax.")
 
 
 def _is_any_held_in_32_bits(arrays: list[np.ndarray]) -> bool:
