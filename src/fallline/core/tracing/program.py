@@ -354,7 +354,20 @@ def trace_to_program(fn: Callable[..., PyTree], *args: PyTree) -> tuple[Program,
 
     **Returns:** the program and the arrays that `fn` captured.
     """
-    closed, output_shapes = jax.make_jaxpr(widen_if_asked(fn), return_shape=True)(*args)
+    errors: list[Exception] = []
+
+    # JAX never frees a trace that an error has ended. The NumPy arrays in it would then fail in the other precision.
+    @functools.wraps(fn)
+    def postponing_error(*tracers: PyTree) -> PyTree:
+        try:
+            return widen_if_asked(fn)(*tracers)
+        except Exception as error:
+            errors.append(error)
+            return None
+
+    closed, output_shapes = jax.make_jaxpr(postponing_error, return_shape=True)(*args)
+    if errors:
+        raise errors.pop()
     try:
         jaxpr, constants = _hoist_constants(closed)
     except _UNKNOWN_LAYOUT:  # inner calls keep their arrays, which then are part of the program's key
