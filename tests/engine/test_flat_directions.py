@@ -1398,3 +1398,13 @@ def test_an_error_at_zero_does_not_discard_a_minimum_that_needs_64_bits(x32):
 
     solution = fl.minimize(loss, np.array([6562.8]))
     assert solution.success and loss(solution.x) == pytest.approx(1) and not solution.warnings
+
+
+@pytest.mark.parametrize(("span", "offset"), [(1.5e7, 1e4), (6e8, 100), (1.2e9, 100)])
+def test_an_offset_of_the_data_does_not_excuse_a_hidden_power(x64, span, offset):
+    fractions = np.linspace(-1, 1, 50)
+    y = offset + np.polyval([2, 1, 0.7, 0.5, 3], fractions) + 0.05 * np.random.default_rng(0).standard_normal(50)
+    _, (least,), *_ = np.polyfit(fractions, y, 4, full=True)
+    rows = np.vander(1.7e12 + span * fractions / 2, 5)
+    solution = fl.minimize(lambda p: jnp.sum((rows @ p - y) ** 2), np.zeros(5))
+    assert not solution.success or solution.value == pytest.approx(least, rel=0.01)

@@ -12,6 +12,7 @@ from .loop import Run
 from .problem.differences import Numerical
 from .problem.feasible_moves import FeasibleMoves
 from .problem.matrices import unit_diagonal_block
+from .problem.objectives import Squares
 from .problem.problem import HostProblem
 from .rounding import MAX_NULL_CURVATURE
 from .runaway_variables import measure_noise
@@ -26,6 +27,7 @@ _MAX_OVERSHOOT = 10  # of that rise, by a step that has grown
 _MAX_ROUNDING = 1e-3  # relative error of the value, from the rounding of the large terms at a far point
 _MIN_VISIBLE_CURVATURE = 1e-24  # Along a fainter direction, the rounding of the terms soon exceeds the gain.
 _MIN_CANCELLATION = 1e12  # of the terms over the value; with less, the next power of a polynomial is visible
+_MIN_SINGULAR_VALUE_IN_EPSILONS = 10  # of unit columns; the rounding of their entries gives about one
 _GROWTH = 30  # of a step; its curvature may have been lost in the noise so far
 _MOVE_FRACTIONS = (1, 1 / 4, 1 / 16, 1 / 64)  # of the way to the vertex of a parabola, which may fit poorly
 _MIN_GAIN_IN_NOISES = 10  # The best of a dozen values is up to three deviations too low, and their estimate is rough.
@@ -64,8 +66,9 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
         backward = value_at(x - step)
         return (forward - backward) / 2, forward + backward - 2 * level
 
-    known_curvatures = list(curvatures[len(flat) :])
-    for step in flat[::-1][:_MAX_DIRECTIONS]:
+    curvatures[: len(flat)] = 0  # A direction counts as level until a far probe shows its curvature.
+    for index in range(len(flat))[::-1][:_MAX_DIRECTIONS]:
+        step = flat[index]
         while True:
             slope, curvature = fit_parabola(step)
             if curvature > rise:
@@ -74,7 +77,7 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
             if not (curvature <= rise and np.all(_GROWTH * np.abs(step) < max_steps) and step.any()):
                 break
             step = (min(np.sqrt(_MAX_OVERSHOOT * rise / curvature), _GROWTH) if curvature > 0 else _GROWTH) * step
-        known_curvatures.append(abs(curvature) / (diagonal @ step**2))
+        curvatures[index] = abs(curvature) / (diagonal @ step**2)
         if curvature > rise:
             curved = np.vstack([curved, step * np.sqrt(2 * rise / curvature)])
 
@@ -90,7 +93,8 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
     if run.value - level > _MIN_GAIN_IN_TOLERANCES * problem.tolerance * abs(run.value):
         reason = "the loss still falls along a nearly flat direction: center and scale the data"
         return UnexplainedFlatness(reason, "plateau", [x])
-    if len(flat) and _may_rounding_hide_slope(problem, run, terms, np.sort(known_curvatures)):
+    may_hide_slope = len(flat) and _may_rounding_hide_slope(problem, run, terms, np.sort(curvatures))
+    if may_hide_slope and not _is_shown_by_jacobian(problem, run, terms):
         reason = "rounding errors may hide a slope along a nearly flat direction: center and scale the data"
         return UnexplainedFlatness(reason, "plateau", [])
     return None
@@ -107,4 +111,21 @@ def _may_rounding_hide_slope(problem: HostProblem, run: Run, terms: float, curva
 
     # A nearly exact fit is noisy too, but its terms are no larger than its data.
     is_noisy = epsilon**2 * terms > (_PROBE_RISE_IN_TOLERANCES * problem.tolerance) ** 2 * abs(run.value)
-    return is_noisy and epsilon * terms > abs(problem.objective.value(problem.clip_to_bounds(0 * run.x)))
+    return is_noisy and terms > _MIN_CANCELLATION * abs(problem.probe(0 * run.x))
+
+
+def _is_shown_by_jacobian(problem: HostProblem, run: Run, terms: float) -> bool:
+    """Return whether a fit's Jacobian has full rank, and a Gauss-Newton step gains only the rounding of the `terms`.
+
+    The Jacobian resolves twice as many digits of a faint direction as the Hessian.
+    """
+    objective = problem.objective
+    if not isinstance(objective, Squares) or problem.uses_differences:
+        return False
+    jacobian = objective.function.jacobian(run.x)
+    if not isinstance(jacobian, np.ndarray):
+        return False
+    basis, singular_values, _ = np.linalg.svd(jacobian / np.linalg.norm(jacobian, axis=0).clip(1e-300), False)
+    gain = np.sum((objective.loss_derivatives(run.x) @ basis) ** 2) / 2
+    has_full_rank = singular_values[-1] > _MIN_SINGULAR_VALUE_IN_EPSILONS * problem.machine_epsilon
+    return has_full_rank and gain <= problem.tolerance * abs(run.value) + problem.machine_epsilon**2 * terms

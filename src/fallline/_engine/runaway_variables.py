@@ -132,7 +132,7 @@ def find_runaway_variables(
 
     # Terms that exceed the data by all digits cancel, and their noise hides the slope of the floor.
     zeros = problem.clip_to_bounds(0 * run.x)
-    if np.finfo(float).eps * terms[has_grown].max() > abs(problem.objective.value(zeros)) + abs(run.value):
+    if np.finfo(float).eps * terms[has_grown].max() > abs(problem.probe(zeros)) + abs(run.value):
         from_zeros = descend(problem, zeros)
         is_lower = from_zeros.value < run.value - _MAX_NOISE * abs(run.value)
         if is_lower and problem.infeasibility(from_zeros.x) <= problem.tolerance:

@@ -156,7 +156,7 @@ def _describe_search(fit: SingleFit) -> str:
 
     # The problem is convex if the model is linear in all parameters, and the loss is no robust one, which has a scale.
     is_convex = fit.model.find_linear_names(names) == names and fit.result.loss_scale is None
-    if is_global_minimum or is_convex:
+    if is_global_minimum or (is_convex and solution.success):
         return "No parameters fit better."
 
     # Without a guarantee, report how many starts of the multistart search agreed.

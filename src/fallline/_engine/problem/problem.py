@@ -16,10 +16,12 @@ from ...core.arrays import trees
 from ...core.models.torch_problem import TorchProblem
 from ...core.objectives.host_functions import Flattener
 from ...core.objectives.prepared import PreparedProblem
+from ...core.objectives.trial_errors import tolerating_trial_errors
 from ...core.results.calls import Calls
 from ...core.tracing._affine import has_constant_derivative
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from ..rounding import default_tolerance
+from .domain_errors import log_failures
 from .functions import Function, Stacked
 from .matrices import Matrix
 from .objectives import Scalar
@@ -236,6 +238,11 @@ class HostProblem:
     def value_if_allowed(self, x: np.ndarray) -> float:
         """Return the objective at `x`, or NaN where a constraint forbids its evaluation."""
         return self.objective.value(x) if self.may_evaluate(x) else np.nan
+
+    def probe(self, x: np.ndarray) -> float:
+        """Return the value at a point that the run has not chosen, within the bounds, or NaN if it fails there."""
+        with log_failures(is_probing=True), tolerating_trial_errors():
+            return self.value_if_allowed(self.clip_to_bounds(x))
 
     @property
     def traced_bounds(self) -> tuple[np.ndarray, np.ndarray] | tuple[None, None]:
