@@ -36,7 +36,7 @@ _CALLS_PER_VARIABLE = 5000  # of a search without a proof, as in `blackbox.searc
 _FIRST_CALLS_PER_VARIABLE = 300  # of the search before a proof, which finds lower points itself
 _SEARCH_FRACTION = 0.1  # of the time for further searches, and as much for local runs, while a proof is open
 _LOCAL_SOLVER_FRACTION = 0.2  # of calls and time at most, for the default solver after a search without a proof
-_FINAL_CALLS = 6  # with which the result checks whether the function is noisy, and what float32 does to its point
+_FINAL_CALLS = 7  # with which the result checks whether the function is noisy, and what float32 does to its point
 _OVERTIME_SECONDS = 1.0  # seconds that the last local run may take beyond the limit
 # seconds of a short local run: at least, and as a fraction of the time so far
 _MIN_SHORT_RUN_SECONDS = 0.3
