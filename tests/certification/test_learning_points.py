@@ -169,6 +169,7 @@ def multinomial_loss(features, species, xp=np, penalty=0.0):
 
 
 @pytest.mark.extended
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
 @pytest.mark.parametrize("columns", [slice(4), slice(2, 4)], ids=["all", "petals"])

@@ -179,7 +179,10 @@ def test_the_targets_of_one_table_must_depend_on_its_inputs(held_out):
     assert run(NOISE[:, 0] + 3 * X[:, 0]).success
 
 
-@pytest.mark.parametrize("kind", ["whole features", "frozen base", "small clients", "one class each"])
+@pytest.mark.parametrize(
+    "kind",
+    ["whole features", "frozen base", pytest.param("small clients", marks=pytest.mark.extended), "one class each"],
+)
 def test_a_module_on_one_table_succeeds_only_with_a_signal(kind, torch):
     rng = np.random.default_rng(0)
     inputs = rng.integers(0, 10, (600, 1)) + rng.integers(0, 2, (600, 5)) - 5
