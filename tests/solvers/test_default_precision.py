@@ -34,6 +34,17 @@ def test_a_function_that_rounds_its_timestamps_has_no_success(form, offset, dtyp
     np.testing.assert_allclose(solution.x, np.polyfit(TIMES - 1.7e9, y, 1)[::-1], rtol=1e-5)
 
 
+def test_a_function_that_builds_its_own_timestamps_has_no_success():
+    y = 0.01 * (TIMES - 1.7e9) + 0.01 * NOISE
+
+    def loss(p):
+        times = 1.7e9 + 12 * jnp.arange(50.0)
+        return jnp.sum((p[0] + p[1] * (times - times[0]) - y) ** 2)
+
+    solution = fl.minimize(loss, np.zeros(2))
+    assert not solution.success and "jax_enable_x64" in str(solution.status)
+
+
 def test_an_offset_of_the_data_does_not_excuse_a_rounded_cubic():
     years = np.arange(1975.0, 2025)
     y = np.polyval([1e-3, 0.02, 1, 1e4], years - 2005) + 0.1 * NOISE
@@ -66,3 +77,29 @@ def test_a_function_that_cannot_be_traced_still_works_after_its_run():
 
     solution = fl.minimize(loss, np.zeros(1))
     assert solution.success and loss(solution.x) == pytest.approx(50 * y.var(), rel=1e-5)
+
+
+@pytest.mark.parametrize("phase", [0, 1e-5])
+def test_an_exact_fit_of_a_tiny_correction_succeeds_in_float32(phase):
+    angles = np.linspace(0, 10, 40)
+    y = np.sin(angles + phase)
+    solution = fl.minimize(lambda p: jnp.sum((jnp.sin(angles + p[0]) - y) ** 2), np.array([0.2]))
+    assert solution.success and isinstance(solution.x, jax.Array)
+    assert solution.x[0] == pytest.approx(phase, abs=1e-9)
+
+
+def test_a_function_that_centers_its_timestamps_in_numpy_gets_an_array_of_jax():
+    def loss(p, times, y):
+        return jnp.sum((jnp.polyval(p.at[1].multiply(2), times - times[0]) - y) ** 2)
+
+    data = TIMES, 0.01 * (TIMES - TIMES[0]) + 0.01 * NOISE
+    solution = fl.minimize(loss, np.zeros(2), args=data)
+    assert solution.success and loss(solution.x, *data) == pytest.approx(solution.value, rel=1e-3)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_noise_of_a_function_is_not_blamed_on_float32(seed):
+    random = np.random.default_rng(seed)
+    center = np.array([1.3, -0.7, 2.1])
+    solution = fl.minimize(lambda x: float(np.sum((np.asarray(x) - center) ** 2)) + 1e-8 * random.normal(), np.zeros(3))
+    assert solution.success and isinstance(solution.x, jax.Array)

@@ -125,7 +125,8 @@ def _is_shown_by_jacobian(problem: HostProblem, run: Run, terms: float) -> bool:
     jacobian = objective.function.jacobian(run.x)
     if not isinstance(jacobian, np.ndarray):
         return False
-    basis, singular_values, _ = np.linalg.svd(jacobian / np.linalg.norm(jacobian, axis=0).clip(1e-300), False)
-    gain = np.sum((objective.loss_derivatives(run.x) @ basis) ** 2) / 2
-    has_full_rank = singular_values[-1] > _MIN_SINGULAR_VALUE_IN_EPSILONS * problem.machine_epsilon
+    unit_columns = np.nan_to_num(jacobian / np.linalg.norm(jacobian, axis=0))
+    basis, singular_values, _ = np.linalg.svd(unit_columns, full_matrices=False)
+    gain = float(np.sum((objective.loss_derivatives(run.x) @ basis) ** 2)) / 2
+    has_full_rank = float(singular_values[-1]) > _MIN_SINGULAR_VALUE_IN_EPSILONS * problem.machine_epsilon
     return has_full_rank and gain <= problem.tolerance * abs(run.value) + problem.machine_epsilon**2 * terms

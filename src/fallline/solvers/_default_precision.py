@@ -1,11 +1,14 @@
 """How the answer of a run in float64 reaches a program in which JAX computes in float32."""
 
+import contextlib
 import copy
 import dataclasses
 import functools
 
 import jax
+import jax.extend.core as jex
 import numpy as np
+from jaxtyping import PyTree
 
 from .._engine.answer import Answer
 from .._engine.loop import Run
@@ -18,11 +21,16 @@ from .._engine.whole_call import FLOAT32_ERROR
 from ..core.objectives.problem import Objective
 from ..core.objectives.residuals import Residuals
 from ..core.results.status import Ending
+from ..core.tracing._traversal import inner_programs
+from ..core.tracing.program import Program
 
 __all__ = ["review_for_float32"]
 
 _TOLERANCE = default_tolerance(float(np.finfo(np.float32).eps))
 _MAX_MODEL_ERROR = 10 * FLOAT32_ERROR  # relative; a well-scaled model loses at most two of the seven digits
+_NOISE_MARGIN = 10  # times the noise of the value in float64, whose estimate is rough
+_MIN_FAR_ORIGIN = 1e6  # Julian days and timestamps are larger.
+_NUM_SAMPLED_ROWS = 1000  # To round all of a large table would add a tenth to the time, and its size to the memory.
 
 
 @np.errstate(all="ignore")
@@ -41,13 +49,18 @@ def review_for_float32(spec: ProblemSpec, answer: Answer) -> tuple[Answer, bool]
         return answer, keeps_64_bits
 
     # A plain call of a JAX function compiles each operation, and takes as long as a small run. So it needs a suspicion.
-    if isinstance(problem.objective.function, Compiled):
-        if not minimum.is_sensitive and minimum.agrees_with(minimum.value_with_rounded_data):
-            return answer, keeps_64_bits
-        keeps_64_bits = True
+    is_compiled = isinstance(problem.objective.function, Compiled)
+    if is_compiled and not minimum.is_suspicious():
+        return answer, keeps_64_bits
 
-    plain_value = minimum.compute_plain_value(objective)
-    if minimum.agrees_with(plain_value):
+    # An array of JAX would make a NumPy function compile too.
+    plain_value = None
+    for is_wide in (keeps_64_bits, not keeps_64_bits) if is_compiled else (True,):
+        with contextlib.suppress(Exception):  # A function that uses `x.at` refuses NumPy's arrays.
+            plain_value = minimum.compute_plain_value(objective, is_wide=is_wide)
+            if minimum.agrees_with(plain_value):
+                return answer, is_wide if is_compiled else keeps_64_bits
+    if plain_value is None:
         return answer, keeps_64_bits
     reason = (
         f"float32 cannot hold this minimum, where your function gives {plain_value:.6g} for {run.value:.6g}: "
@@ -63,6 +76,13 @@ class _Minimum:
         self._problem = problem
         self._run = run
         self._rounded_x = _round(run.x)
+        self._gain = abs(run.first_value - run.value) if np.isfinite(run.first_value) else 0.0
+
+        # Except in a sum of squares, terms may cancel, as in a divergence. That leaves errors of the first order.
+        self._is_squares = isinstance(problem.objective, Squares)
+        output_noise = problem.objective.function.last_noise
+        noise = output_noise**2 if self._is_squares else output_noise + problem.machine_epsilon * min(self._gain, 1)
+        self._max_noise = _NOISE_MARGIN * noise
 
     @functools.cached_property
     def _rounded_value(self) -> float:
@@ -73,8 +93,8 @@ class _Minimum:
     @functools.cached_property
     def _data_size(self) -> float:
         """The size of the data, as the value at 0 shows it. The run's gain would depend on the start."""
-        size = abs(self._problem.probe(0 * self._run.x) - self._run.value)
-        return size if 0 < size < np.inf else max(abs(self._run.first_value - self._run.value), 1)
+        rise = self._problem.probe(0 * self._run.x) - self._run.value
+        return rise if _TOLERANCE * abs(self._run.value) < rise < np.inf else max(self._gain, 1)
 
     def _is_zero_beside(self, error: float) -> bool:
         return abs(self._run.value) <= _TOLERANCE * error
@@ -83,7 +103,7 @@ class _Minimum:
     def is_sensitive(self) -> bool:
         """Whether the rounding of the point changes the value noticeably."""
         change = abs(self._rounded_value - self._run.value)
-        excess = change - _TOLERANCE * abs(self._run.value)
+        excess = change - _TOLERANCE * abs(self._run.value) - self._max_noise
         if excess <= 0:
             return False
 
@@ -100,43 +120,69 @@ class _Minimum:
             violations = np.append(violations, np.abs(added_excess))
         return float(violations.max())
 
-    @functools.cached_property
-    def value_with_rounded_data(self) -> float:
-        """The value of the compiled program, after its point and its data are rounded."""
+    def is_suspicious(self) -> bool:
+        """Return whether float32 may spoil the point of a compiled function, its data, or a number in its code."""
+        traced = getattr(self._problem.objective.function, "problem", None)
+        program = getattr(traced, "program", None) or getattr(traced, "model", None)
+        if self.is_sensitive or (isinstance(program, Program) and _has_far_origin(program.jaxpr)):
+            return True
+        return not self.agrees_with(self._compute_value_with_rounded_data())
+
+    def _compute_value_with_rounded_data(self) -> float:
+        """Return the value of the compiled program, after its point and its data are rounded."""
         objective = copy.copy(self._problem.objective)
         for name, function in vars(objective).items():
-            if isinstance(function, Compiled):
-                setattr(objective, name, function.with_data(jax.tree.map(_round, function.problem)))
+            if isinstance(function, Compiled) and any(map(_is_blurred_by_rounding, jax.tree.leaves(function.problem))):
+                setattr(objective, name, function.with_data(jax.tree.map(_round_if_blurred, function.problem)))
         return dataclasses.replace(self._problem, objective=objective).probe(self._rounded_x)
 
-    def compute_plain_value(self, objective: Objective | Residuals) -> float:
-        """Return what the user's function gives outside of the solver at the point, held in NumPy's float64."""
+    def compute_plain_value(self, objective: Objective | Residuals, *, is_wide: bool) -> float:
+        """Return what the user's function gives outside of the solver, at a point in NumPy's float64 or in JAX."""
         self._problem.objective.calls["value"] += 1
-        point = self._problem.rebuild(self._problem.tree(self._run.x))
-        try:
-            with jax.enable_x64(False):
-                return np.asarray(objective.value(point), np.float64).item()
-        except Exception:  # A function that takes only arrays of JAX, as one with `x.at` does, rounds all its inputs.
-            return self.value_with_rounded_data
+        arrays = self._problem.tree(self._run.x)
+        with jax.enable_x64(False):
+            point = self._problem.rebuild(arrays if is_wide else jax.device_put(arrays))
+            return np.asarray(objective.value(point), np.float64).item()
 
     def agrees_with(self, value: float) -> bool:
         """Return whether a value is at most twice the minimum, or misses it only as much as any exact fit would."""
         error = abs(value - self._run.value)
-        if error <= abs(self._run.value):
+        if error <= abs(self._run.value) + self._max_noise:
             return True
+        if not self.is_sensitive:
+            fraction = _MAX_MODEL_ERROR**2 if self._is_squares else FLOAT32_ERROR
+
+            # An overflow says nothing against the point. The value at 0 hides the data if the parameters are small.
+            if not np.isfinite(value) or error <= fraction * max(self._data_size, self._gain, 1):
+                return True
         if not error <= FLOAT32_ERROR * self._data_size:
             return False
 
-        # The terms of other losses may cancel, as those of a divergence do, which leaves errors of the first order.
-        if self._is_zero_beside(error) or not (self.is_sensitive or isinstance(self._problem.objective, Squares)):
-            return True
-
         # A common factor changes the model by that fraction, however much its terms cancel.
-        return error <= abs(self._problem.probe((1 - _MAX_MODEL_ERROR) * self._run.x) - self._run.value)
+        scaled_x = (1 - _MAX_MODEL_ERROR) * self._run.x
+        return self._is_zero_beside(error) or error <= abs(self._problem.probe(scaled_x) - self._run.value)
 
 
-def _round[Leaf](leaf: Leaf) -> Leaf:
-    """Round an array of 64 bits to float32, and keep its dtype. Timestamps may be integers."""
-    if isinstance(leaf, np.ndarray) and leaf.dtype in (np.float64, np.int64):
-        return leaf.astype(np.float32).astype(leaf.dtype)
-    return leaf
+def _has_far_origin(program: jex.Jaxpr) -> bool:
+    """Return whether a program adds or subtracts a constant beside which float32 loses the fractions."""
+    sums = [eqn for eqn in program.eqns if eqn.primitive.name in ("add", "sub")]
+    literals = [atom.val for eqn in sums for atom in eqn.invars if isinstance(atom, jex.Literal)]
+    if any(np.any(np.abs(literal) > _MIN_FAR_ORIGIN) for literal in literals):
+        return True
+    return any(_has_far_origin(inner) for eqn in program.eqns for inner in inner_programs(eqn))
+
+
+def _round(array: np.ndarray) -> np.ndarray:
+    return array.astype(np.float32).astype(array.dtype)
+
+
+def _is_blurred_by_rounding(leaf: PyTree) -> bool:
+    """Return whether float32 loses much of the variation in a column of data, as of timestamps, integer ones too."""
+    if not isinstance(leaf, np.ndarray) or leaf.dtype not in (np.float64, np.int64) or leaf.size == 0:
+        return False
+    rows = np.atleast_1d(leaf)[:_NUM_SAMPLED_ROWS]
+    return bool(np.any(np.abs(_round(rows) - rows) > _MAX_MODEL_ERROR * np.ptp(rows, axis=0)))
+
+
+def _round_if_blurred(leaf: PyTree) -> PyTree:
+    return _round(leaf) if _is_blurred_by_rounding(leaf) else leaf

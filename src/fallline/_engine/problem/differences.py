@@ -94,7 +94,7 @@ class Numerical(FirstDifferences):
         memory = {
             "steps": self.difference_steps.copy(),
             "errors": self._column_errors.copy(),
-            "noise": np.array(self._value_noise),
+            "noise": np.array(self.last_noise),
         }
         if self.given_jacobian is None and "jacobian" in self._cache:
             point, memory["jacobian"] = self._cache["jacobian"]  # with today's steps it would come out differently
@@ -104,7 +104,7 @@ class Numerical(FirstDifferences):
     def restore_state(self, memory: NamedArrays) -> None:
         self.difference_steps = np.array(memory["steps"])
         self._column_errors = np.array(memory["errors"])
-        self._value_noise = float(memory["noise"])
+        self.last_noise = float(memory["noise"])
         self._cache = {"jacobian": (memory["point"].tobytes(), memory["jacobian"])} if "point" in memory else {}
         hessian = extract_section(memory, "hessian")
         self._last_hessian = _DifferencedHessian(**hessian) if hessian else None

@@ -33,7 +33,7 @@ class FirstDifferences(NumPyFunction):
         # The first calls measure these quantities. Each variable has a step, and an error of its Jacobian column.
         self.difference_steps = np.zeros(len(self.lower))
         self._column_errors = np.zeros(len(self.lower))
-        self._value_noise = 0.0
+        self.last_noise = 0.0
         self._value_error = 0.0
 
     @property
@@ -45,16 +45,16 @@ class FirstDifferences(NumPyFunction):
 
     def _measure_noise(self, x: np.ndarray) -> float:
         """Estimate the error of the values at `x` from their scatter at nearby points."""
-        self._value_noise = estimate_noise(self.probe, x, self.values(x), self.lower, self.upper)
+        self.last_noise = estimate_noise(self.probe, x, self.values(x), self.lower, self.upper)
         has_noisy_gradient = self.given_jacobian is not None and self._column_errors.any()
         if self.is_scalar and (self.given_jacobian is None or has_noisy_gradient):
             distant_noise = estimate_noise_over_step(
-                self.probe, x, self.values(x), self.lower, self.upper, known_noise=self._value_noise
+                self.probe, x, self.values(x), self.lower, self.upper, known_noise=self.last_noise
             )
-            self._value_noise = max(self._value_noise, distant_noise)
+            self.last_noise = max(self.last_noise, distant_noise)
         if has_noisy_gradient or self.output_epsilon == FLOAT32_EPS:  # The value has only single precision.
-            self._value_noise = max(self._value_noise, float(FLOAT32_EPS * np.linalg.norm(self.values(x))))
-        return self._value_noise
+            self.last_noise = max(self.last_noise, float(FLOAT32_EPS * np.linalg.norm(self.values(x))))
+        return self.last_noise
 
     def jacobian(self, x: np.ndarray) -> Matrix:
         if self.given_jacobian is not None:
@@ -153,9 +153,9 @@ class FirstDifferences(NumPyFunction):
         # The noise of an objective is measured at each point, and that of a vector function only at the first point.
         is_first_point = not self.difference_steps.any()
         if self.is_scalar or is_first_point:
-            self.noise(x)  # This call updates `_value_noise`.
+            self.noise(x)  # This call updates `last_noise`.
         rounding_error = self.output_epsilon * (float(np.linalg.norm(values)) + self.magnitude)
-        return max(self._value_noise, rounding_error, TINY)
+        return max(self.last_noise, rounding_error, TINY)
 
     def _partial_derivative(
         self,

@@ -32,6 +32,7 @@ class Function:
     is_smooth: bool = True
     has_hessian_jumps: bool = False
     is_linear: bool = False
+    last_noise: float = 0.0  # of its latest measurement, for a caller that has no calls left for another
     detection_budget: float = np.inf  # the most work for which its sparsity is detected; otherwise it counts as dense
     num_products: int = 0  # of the curvature with a vector so far, where it is computed from such products
     serves_descent: bool = False  # whether mostly its gradient is asked for, which decides how it is compiled
