@@ -202,8 +202,11 @@ def test_a_frame_among_the_arguments_may_be_read_by_name(x32):
     assert float(found.x[0]) == pytest.approx(3)
 
 
-def test_large_integers_that_a_function_captures_are_named(x32):
-    with pytest.warns(UserWarning, match="integers up to 1.71e.12 wrap around"):
+def test_large_integers_that_a_function_captures_are_named_and_refused(x32):
+    with (
+        pytest.warns(UserWarning, match="integers up to 1.71e.12 wrap around"),
+        pytest.raises(fl.InputError, match="these integers as floats"),
+    ):
         fl.certify(lambda x: jnp.sum((x - MILLISECONDS) ** 2), np.zeros(1, np.float32))
 
 

@@ -45,6 +45,16 @@ def test_a_function_that_builds_its_own_timestamps_has_no_success():
     assert not solution.success and "jax_enable_x64" in str(solution.status)
 
 
+def test_a_point_stays_in_numpy_if_an_array_of_jax_would_wrap_the_data_around():
+    milliseconds = 1_700_000_000_000 + 259_200_000 * np.arange(30)
+
+    def loss(x):
+        return jnp.sum((x - milliseconds) ** 2)
+
+    solution = fl.minimize(loss, np.zeros(1))
+    assert solution.success and loss(solution.x) == pytest.approx(30 * milliseconds.var(), rel=1e-5)
+
+
 def test_an_offset_of_the_data_does_not_excuse_a_rounded_cubic():
     years = np.arange(1975.0, 2025)
     y = np.polyval([1e-3, 0.02, 1, 1e4], years - 2005) + 0.1 * NOISE

@@ -173,7 +173,9 @@ def _has_far_origin(program: jex.Jaxpr) -> bool:
 
 
 def _round(array: np.ndarray) -> np.ndarray:
-    return array.astype(np.float32).astype(array.dtype)
+    """Return what JAX makes of an array in a sum with floats, in the array's own dtype. Large integers wrap around."""
+    narrowed = array.astype(np.int32) if array.dtype == np.int64 else array
+    return narrowed.astype(np.float32).astype(array.dtype)
 
 
 def _is_blurred_by_rounding(leaf: PyTree) -> bool:
