@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from scipy.optimize import LinearConstraint
 
 import fallline as fl
 
@@ -53,6 +54,15 @@ def test_a_point_stays_in_numpy_if_an_array_of_jax_would_wrap_the_data_around():
 
     solution = fl.minimize(loss, np.zeros(1))
     assert solution.success and loss(solution.x) == pytest.approx(30 * milliseconds.var(), rel=1e-5)
+
+
+@pytest.mark.parametrize("limit", [{"upper": 9999999.9}, {"constraints": LinearConstraint(np.eye(2), ub=9999999.9)}])
+def test_a_function_that_needs_an_array_of_jax_gets_one_at_a_large_limit(limit):
+    def loss(p):
+        return jnp.sum((p.at[0].multiply(2.0) - 3e7) ** 2)
+
+    solution = fl.minimize(loss, np.zeros(2), **limit)
+    assert solution.success and loss(solution.x) == pytest.approx(5e14, rel=1e-5)
 
 
 def test_an_offset_of_the_data_does_not_excuse_a_rounded_cubic():

@@ -43,15 +43,16 @@ def review_for_float32(spec: ProblemSpec, answer: Answer) -> tuple[Answer, bool]
     if run.status.ending not in (Ending.CONVERGED, Ending.UNCERTIFIED):
         return answer, False
     minimum = _Minimum(problem, run)
-    keeps_64_bits = minimum.is_sensitive or minimum.measure_added_violation() > _TOLERANCE
+    is_far = bool(np.any(np.abs(run.x) > _MIN_FAR_ORIGIN))
+    keeps_64_bits = minimum.is_sensitive or (is_far and minimum.measure_added_violation() > _TOLERANCE)
     objective, _ = spec.split_off_constraints()
     if run.status.ending is not Ending.CONVERGED or not isinstance(objective, Objective | Residuals):
         return answer, keeps_64_bits
 
     # A plain call of a JAX function compiles each operation, and takes as long as a small run. So it needs a suspicion.
     is_compiled = isinstance(problem.objective.function, Compiled)
-    if is_compiled and not minimum.is_suspicious():
-        return answer, keeps_64_bits
+    if is_compiled and not keeps_64_bits and not minimum.is_suspicious():
+        return answer, False
 
     # An array of JAX would make a NumPy function compile too.
     plain_value = None
@@ -112,19 +113,20 @@ class _Minimum:
         return not excess <= fraction * min(self._data_size, 1)
 
     def measure_added_violation(self) -> float:
-        """Return the largest change in the violation of a bound or a constraint that the rounding causes."""
+        """Return the largest violation that the rounding adds to a bound, or to a constraint relative to its size."""
         clipped = self._problem.clip_to_bounds(self._rounded_x)
         violations = np.abs(clipped - self._rounded_x)
         if (constraints := self._problem.constraints) is not None:
             added_excess = constraints.excess(clipped) - constraints.excess(self._run.x)
-            violations = np.append(violations, np.abs(added_excess))
+            sizes = np.maximum(np.abs(constraints.function.values(self._run.x)), 1)
+            violations = np.append(violations, np.abs(added_excess) / sizes)
         return float(violations.max())
 
     def is_suspicious(self) -> bool:
-        """Return whether float32 may spoil the point of a compiled function, its data, or a number in its code."""
+        """Return whether float32 may spoil the data of a compiled function, or a number in its code."""
         traced = getattr(self._problem.objective.function, "problem", None)
         program = getattr(traced, "program", None) or getattr(traced, "model", None)
-        if self.is_sensitive or (isinstance(program, Program) and _has_far_origin(program.jaxpr)):
+        if isinstance(program, Program) and _has_far_origin(program.jaxpr):
             return True
         return not self.agrees_with(self._compute_value_with_rounded_data())
 
