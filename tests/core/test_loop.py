@@ -313,8 +313,10 @@ def test_a_method_that_rests_is_not_stalled(name):
         np.testing.assert_array_equal(inside.x, solution.x)
 
 
-def test_a_method_that_counts_is_stalled_where_its_steps_are_lost():
+@pytest.mark.parametrize("chunk_length", [500, 100, 1])
+def test_a_method_that_counts_is_stalled_where_its_steps_are_lost(monkeypatch, chunk_length):
     """A last look at a step that is not zero, and yet moves nothing."""
+    monkeypatch.setattr("fallline.core.running.pacing._choose_end_step", lambda start, *_, **__: start + chunk_length)
     solution = fl.minimize(
         lambda x: jnp.sum(x),
         np.ones(1, np.float32),

@@ -22,7 +22,7 @@ from ..results.status import Ending
 from ..tracing._cpu_rewrites import optimized_for_cpu
 from ..tracing.program import StaticPart
 from .chunk import (
-    MAX_UNCHANGED_CHECKS,
+    LAST_CHANCE_CODE,
     Carry,
     Plan,
     RunOutcome,
@@ -165,8 +165,7 @@ def compiled_check_pause(leaves: list[PyTree], state: State, step: Array, *, sta
     problem, solver, settings = static.join(leaves)
     key = jax.random.fold_in(settings.key, step + 1) if plan.needs_key else None
     is_paused = solver.is_paused(problem, state, key=key)
-    one_check_left = 1 - MAX_UNCHANGED_CHECKS
-    return jnp.where(is_paused, encode_status(Ending.RUNNING), one_check_left).astype(jnp.int32)
+    return jnp.where(is_paused, encode_status(Ending.RUNNING), LAST_CHANCE_CODE).astype(jnp.int32)
 
 
 @functools.partial(BoundedCacheJit, static=("static",))

@@ -29,7 +29,7 @@ from .placement import Shardings, constrain_shardings
 from .stopping import OwnBudget, RunObservation, StoppingRule
 
 __all__ = [
-    "MAX_UNCHANGED_CHECKS",
+    "LAST_CHANCE_CODE",
     "RunOutcome",
     "update_monitor",
     "Carry",
@@ -48,7 +48,8 @@ __all__ = [
     "take_step",
 ]
 
-MAX_UNCHANGED_CHECKS = 100  # after so many checks in a row with exactly the same metrics, a run counts as stalled
+_MAX_UNCHANGED_CHECKS = 100  # after so many checks in a row with exactly the same metrics, a run counts as stalled
+LAST_CHANCE_CODE = -_MAX_UNCHANGED_CHECKS  # of a run with one check left; the count itself never stays there
 _CODE_BASE = 16  # above every `Ending`: a run that ended has the code `ending + _CODE_BASE * (rule index + 1)`
 
 
@@ -236,7 +237,7 @@ def _test_stalling(previous_code: Array, metrics: dict[str, Array], previous_met
     """
     is_unchanged = functools.reduce(jnp.logical_and, [metrics[name] == previous_metrics[name] for name in metrics])
     running_code = jnp.where(is_unchanged, previous_code - 1, encode_status(Ending.RUNNING))
-    return jnp.where(running_code <= -MAX_UNCHANGED_CHECKS, encode_status(Ending.STALLED), running_code)
+    return jnp.where(running_code <= -_MAX_UNCHANGED_CHECKS, encode_status(Ending.STALLED), running_code)
 
 
 def _apply_rules(

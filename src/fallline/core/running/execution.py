@@ -48,7 +48,7 @@ from ._programs import (
     compiled_subsample_metrics,
     select_chunk_program,
 )
-from .chunk import Carry, decode_status, encode_status, evaluate_metrics, has_aux, state_has_metrics
+from .chunk import LAST_CHANCE_CODE, Carry, decode_status, encode_status, evaluate_metrics, has_aux, state_has_metrics
 from .hosts import ProcessTeam, is_sharded
 from .placement import move_data_to_device, shardings_of
 from .progress import compile_clock
@@ -500,27 +500,24 @@ class RunExecutor:
         leaves, static = self.leaves_and_static
         next_record_number = np.int32(int(carry.step) // self._record_interval + 1)
 
-        # If set, this is the step by which the metrics must have changed. A stall at that step is final.
-        last_chance_step = None
         while True:
+            # After a last chance, a stall is final. The code holds that fact, since a chunk may end in between.
+            is_last_chance = int(carry.monitor.code) == LAST_CHANCE_CODE
+            next_checked_step = (int(carry.step) // self._record_interval + 1) * self._record_interval
+
             # Run the loop. If its metrics are only estimates, this call confirms a stop with exact metrics.
             carry = self._run_with_exact_stopping(carry, last_step, next_record_number, seconds)
 
             has_stalled = int(carry.monitor.code) == Ending.STALLED
             if not has_stalled:
                 return carry
-            has_missed_last_chance = int(carry.step) == last_chance_step
+            has_missed_last_chance = is_last_chance and int(carry.step) <= next_checked_step
             if has_missed_last_chance or not self.solver.may_pause(carry.state):
                 return carry
 
             # This solver is of a kind that can pause, so test whether it is pausing now. If so, the new status code is
             # RUNNING. If not, the new code lets the loop run only until its next check of the metrics.
             new_status_code = compiled_check_pause(leaves, carry.state, carry.step, static=static, plan=self.plan)
-            is_pausing = int(new_status_code) == Ending.RUNNING
-
-            # A solver that is not pausing may have just ended a pause. So its metrics get one last chance to change.
-            next_checked_step = int(carry.step) + self._record_interval
-            last_chance_step = None if is_pausing else next_checked_step
             carry = eqx.tree_at(lambda carry: carry.monitor.code, carry, new_status_code)
 
     def _run_with_exact_stopping(
