@@ -6,7 +6,6 @@ import dataclasses
 import functools
 
 import jax
-import jax.extend.core as jex
 import numpy as np
 from jaxtyping import PyTree
 
@@ -21,7 +20,7 @@ from .._engine.whole_call import FLOAT32_ERROR
 from ..core.objectives.problem import Objective
 from ..core.objectives.residuals import Residuals
 from ..core.results.status import Ending
-from ..core.tracing._traversal import inner_programs
+from ..core.tracing._traversal import adds_large_constant
 from ..core.tracing.program import Program
 
 __all__ = ["review_for_float32"]
@@ -126,7 +125,7 @@ class _Minimum:
         """Return whether float32 may spoil the data of a compiled function, or a number in its code."""
         traced = getattr(self._problem.objective.function, "problem", None)
         program = getattr(traced, "program", None) or getattr(traced, "model", None)
-        if isinstance(program, Program) and _has_far_origin(program.jaxpr):
+        if isinstance(program, Program) and adds_large_constant(program.jaxpr, _MIN_FAR_ORIGIN):
             return True
         return not self.agrees_with(self._compute_value_with_rounded_data())
 
@@ -163,15 +162,6 @@ class _Minimum:
         # A common factor changes the model by that fraction, however much its terms cancel.
         scaled_x = (1 - _MAX_MODEL_ERROR) * self._run.x
         return self._is_zero_beside(error) or error <= abs(self._problem.probe(scaled_x) - self._run.value)
-
-
-def _has_far_origin(program: jex.Jaxpr) -> bool:
-    """Return whether a program adds or subtracts a constant beside which float32 loses the fractions."""
-    sums = [eqn for eqn in program.eqns if eqn.primitive.name in ("add", "sub")]
-    literals = [atom.val for eqn in sums for atom in eqn.invars if isinstance(atom, jex.Literal)]
-    if any(np.any(np.abs(literal) > _MIN_FAR_ORIGIN) for literal in literals):
-        return True
-    return any(_has_far_origin(inner) for eqn in program.eqns for inner in inner_programs(eqn))
 
 
 def _round(array: np.ndarray) -> np.ndarray:

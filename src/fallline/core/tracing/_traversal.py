@@ -9,6 +9,7 @@ from typing import cast
 import jax
 import jax.core
 import jax.extend.core as jex
+import numpy as np
 from jaxtyping import Array, ArrayLike
 
 from .primitives import CALL_PRIMITIVES
@@ -17,6 +18,7 @@ __all__ = [
     "SPECIAL_FUNCTIONS",
     "Atom",
     "Interpreter",
+    "adds_large_constant",
     "apply_equation",
     "array_type",
     "called_program",
@@ -62,6 +64,15 @@ def has_callbacks(program: jex.Jaxpr) -> bool:
     if program.effects or any("callback" in eqn.primitive.name for eqn in equations):
         return True
     return any(has_callbacks(inner) for eqn in equations for inner in inner_programs(eqn))
+
+
+def adds_large_constant(program: jex.Jaxpr, threshold: float) -> bool:
+    """Whether a program adds or subtracts a literal whose magnitude exceeds the threshold."""
+    sums = [eqn for eqn in program.eqns if eqn.primitive.name in ("add", "sub")]
+    literals = [atom.val for eqn in sums for atom in eqn.invars if isinstance(atom, jex.Literal)]
+    if any(np.any(np.abs(literal) > threshold) for literal in literals):
+        return True
+    return any(adds_large_constant(inner, threshold) for eqn in program.eqns for inner in inner_programs(eqn))
 
 
 def called_program(eqn: jex.JaxprEqn) -> jex.Jaxpr | None:
