@@ -55,8 +55,17 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
     num_doubtful = min(np.count_nonzero(curvatures <= _MAX_DOUBTFUL_CURVATURE), _MAX_DIRECTIONS) if is_numerical else 0
     flat, curved = np.split(rows, [max(np.count_nonzero(curvatures <= MAX_NULL_CURVATURE), num_doubtful)])
     max_steps = _MAX_ROUNDING * np.sqrt(abs(run.value) / diagonal) / problem.machine_epsilon
-    value_at = FeasibleMoves(problem, run.x).value_if_feasible
+    moves = FeasibleMoves(problem, run.x)
     x, level = run.x, run.value
+    lowest_x, lowest_value = x, level
+
+    # Every probe counts: the last may overshoot a concave floor, or leave the domain, as by a negative variance.
+    def value_at(point: np.ndarray) -> float:
+        nonlocal lowest_x, lowest_value
+        value = moves.value_if_feasible(point)
+        if value < lowest_value:
+            lowest_x, lowest_value = problem.clip_to_bounds(point), value
+        return value
 
     def measure_slopes(point: np.ndarray) -> np.ndarray:
         return np.array([value_at(point + row) - value_at(point - row) for row in curved]) / 2
@@ -83,12 +92,12 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
 
         move = -slope / np.fmax(curvature, abs(slope) / _GROWTH) * step
         if np.isfinite(move).all():
-            trials = [problem.clip_to_bounds(x + fraction * move) for fraction in _MOVE_FRACTIONS]
-            values = np.nan_to_num([value_at(trial) for trial in trials], nan=np.inf)
-            best = trials[np.argmin(values)]
-            gain = level - values.min()
-            if gain > 0 and gain > _MIN_GAIN_IN_NOISES * measure_noise(FeasibleMoves(problem, best), best - x):
-                x, level = best, level - gain
+            for fraction in _MOVE_FRACTIONS:
+                value_at(x + fraction * move)
+        gain = level - lowest_value
+        if gain > 0 and gain > _MIN_GAIN_IN_NOISES * measure_noise(FeasibleMoves(problem, lowest_x), lowest_x - x):
+            x, level = lowest_x, lowest_value
+        lowest_x, lowest_value = x, level
 
     if run.value - level > _MIN_GAIN_IN_TOLERANCES * problem.tolerance * abs(run.value):
         reason = "the loss still falls along a nearly flat direction: center and scale the data"
