@@ -21,7 +21,6 @@ from ..core.objectives.problem import Objective
 from ..core.objectives.residuals import Residuals
 from ..core.results.status import Ending
 from ..core.tracing._traversal import adds_large_constant
-from ..core.tracing.program import Program
 
 __all__ = ["review_for_float32"]
 
@@ -123,9 +122,8 @@ class _Minimum:
 
     def is_suspicious(self) -> bool:
         """Return whether float32 may spoil the data of a compiled function, or a number in its code."""
-        traced = getattr(self._problem.objective.function, "problem", None)
-        program = getattr(traced, "program", None) or getattr(traced, "model", None)
-        if isinstance(program, Program) and adds_large_constant(program.jaxpr, _MIN_FAR_ORIGIN):
+        jaxpr = self._problem.objective.function.jaxpr
+        if jaxpr is not None and adds_large_constant(jaxpr, _MIN_FAR_ORIGIN):
             return True
         return not self.agrees_with(self._compute_value_with_rounded_data())
 

@@ -15,7 +15,6 @@ from ...core.objectives.problem import Problem
 from ...core.tracing._relaxable_kinks import FlatProgram, trace_inlined
 from ...core.tracing._relaxed_program import INFINITY_SUBSTITUTE, FlatTrace, Parameters, RelaxedProgram
 from ...core.tracing._slope_sets import SubgradientSet
-from ...core.tracing.program import Program
 from ...core.tracing.smoothness import may_contain_norm
 from ...parts.kinks import nearest_kinks
 from ..plan import MAX_SMALL_PROBLEM_SIZE
@@ -144,8 +143,7 @@ def _may_have_kinks(function: Function) -> bool:
     """A quick test, which traces nothing."""
     if not isinstance(function, Compiled):
         return False
-    traced = getattr(function.problem, "program", None) or getattr(function.problem, "model", None)
-    return not function.is_smooth or (isinstance(traced, Program) and may_contain_norm(traced.jaxpr))
+    return not function.is_smooth or (function.jaxpr is not None and may_contain_norm(function.jaxpr))
 
 
 @functools.lru_cache(maxsize=32)  # as many problems as keep their compiled code

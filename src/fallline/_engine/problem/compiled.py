@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 
 import jax
+import jax.extend.core as jex
 import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
@@ -20,7 +21,7 @@ from ...core.running._job import check_interruption
 from ...core.running.hosts import is_multiprocess_array
 from ...core.tracing._derivative_work import DerivativeWork, estimate_derivative_work
 from ...core.tracing.fingerprint import fingerprint
-from ...core.tracing.program import StaticPart
+from ...core.tracing.program import Program, StaticPart
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from .differences import Numerical
 from .fill import prefers_products
@@ -208,6 +209,11 @@ class Compiled(Function):
     def problem_on_device(self) -> PyTree:
         """The problem with its large arrays on the device, where other functions can share them."""
         return self.signature.static.join(self.data)
+
+    @property
+    def jaxpr(self) -> jex.Jaxpr | None:
+        program = getattr(self.problem, "program", None) or getattr(self.problem, "model", None)
+        return program.jaxpr if isinstance(program, Program) else None
 
     @property
     def has_exact_products(self) -> bool:

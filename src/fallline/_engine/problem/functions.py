@@ -6,6 +6,7 @@ An objective, the residuals of a fit and a block of constraints are all such fun
 import functools
 from collections.abc import Callable, Sequence
 
+import jax.extend.core as jex
 import numpy as np
 
 from ...core.tracing._derivative_work import DerivativeWork
@@ -36,6 +37,11 @@ class Function:
     detection_budget: float = np.inf  # the most work for which its sparsity is detected; otherwise it counts as dense
     num_products: int = 0  # of the curvature with a vector so far, where it is computed from such products
     serves_descent: bool = False  # whether mostly its gradient is asked for, which decides how it is compiled
+
+    @property
+    def jaxpr(self) -> jex.Jaxpr | None:
+        """The trace of the user's loss or model, if one is at hand without tracing again."""
+        return None
 
     @property
     def gains_from_blocks(self) -> bool:

@@ -232,8 +232,8 @@ def find_processes(spec: ProblemSpec, problem: HostProblem) -> ProcessTeam:
 
 def _needs_32_bits(problem: HostProblem) -> bool:
     """Whether the traced objective would compute something else in 64 bits."""
-    traced = getattr(problem.objective.function, "problem", None)
+    function = problem.objective.function
+    traced = getattr(function, "problem", None)
     if not isinstance(traced, Problem):
         return False
-    program = getattr(traced, "program", None) or getattr(traced, "model", None)
-    return needs_32_bits(getattr(program, "jaxpr", None) or jax.make_jaxpr(traced.value)(problem.template).jaxpr)
+    return needs_32_bits(function.jaxpr or jax.make_jaxpr(traced.value)(problem.template).jaxpr)
