@@ -146,7 +146,7 @@ evidence: .venv/dev.stamp  ## Measure the methods whose evidence is stale; up to
 RELEASE_CHECKS := evidence-check docs-executed claims test-extended test-oldest test-newest test-windows
 
 # With $(MAKE) in place of $(MAKE_COMMAND), `make -n` would run the script, and record targets that never ran.
-release-check:  ## The extended tests and the six targets below; about three hours on two cores, and resumable
+release-check:  ## The extended tests and the six targets below; about four hours on two cores, and resumable
 	@MAKE="$(MAKE_COMMAND)" bash scripts/release_check.sh "$(OLDEST) $(NEWEST)" $(RELEASE_CHECKS)
 
 evidence-check: .venv/dev.stamp  ## Fail if any evidence is stale

@@ -78,6 +78,7 @@ def solve_oracles(center):
     return fl.minimize(problem, np.zeros(3, np.float32), fl.optimizer(optax.sgd, learning_rate=0.25), steps=20).x
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "solve", [solve_simulator, solve_oracles, pytest.param(solve_noisy_simulator, marks=pytest.mark.extended)]

@@ -117,6 +117,7 @@ def test_it_follows_a_rotated_valley_of_20_variables():
     assert found.value < 1e-6
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_workers_and_columns_give_the_same_run():
     def cone(x):

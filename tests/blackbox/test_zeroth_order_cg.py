@@ -164,6 +164,7 @@ def test_one_round_of_directions_tells_the_gradient_of_a_linear_function(x64):
     np.testing.assert_allclose(found.state.estimate, slope, atol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_default_differences_find_a_synthetic_control(x32):
     """Weights of 45 states are to imitate California's sales. The curvature is large, which biases forward ones."""

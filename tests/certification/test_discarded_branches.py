@@ -76,6 +76,7 @@ def test_kept_norms_are_still_relaxed():
     assert solution.x64 == pytest.approx(np.tile(POINTS.mean(axis=0), (3, 1)))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_nan_derivative_in_a_discarded_branch_is_harmless_under_vmap_too():
     """Two dose-response curves include the dose 0."""

@@ -124,6 +124,7 @@ def test_a_variance_that_has_run_past_its_minimum_comes_back(route):
     assert found.certificate.is_minimum and found.value == pytest.approx(fl.minimize(loss, start).value)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("route", "certifies"), [("factorization", True), ("products", True), ("products", False)])
 def test_a_negative_binomial_without_overdispersion_ends_at_the_poisson_likelihood(route, certifies):
@@ -132,6 +133,7 @@ def test_a_negative_binomial_without_overdispersion_ends_at_the_poisson_likeliho
     assert found.success and found.value == pytest.approx(POISSON_LOSS, abs=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_run_returns_from_wrong_values_that_are_smooth():
     loss, start, directions = MODELS.student(seed=4)

@@ -127,6 +127,7 @@ def test_the_cases_above_end_in_different_ways():
     assert len(set(ends)) == 4 and None in ends
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", SETTINGS)
 def test_surrogate_never_rises(dtype, settings):

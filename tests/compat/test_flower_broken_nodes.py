@@ -95,6 +95,7 @@ def test_a_node_with_a_malformed_array_is_left_out(federate, name):
     assert federate(spoil).left_out == {2: 1}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_number_that_no_float_holds_is_no_loss(federate):
     fit = federate(lambda kind, words, arrays: words.update({"loss": 10**400} if kind == "end" else {}))

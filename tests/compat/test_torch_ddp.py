@@ -113,6 +113,7 @@ def test_what_is_not_distributed_is_refused():
         ddp.CO2(torch.optim.SGD(module.parameters()))
 
 
+@pytest.mark.extended
 def test_a_process_without_batches_does_not_vote(tmp_path, child_environment):
     script = Path(__file__).with_name("scripts") / "uneven_inputs.py"
     commands = [[script, tmp_path, rank] for rank in "012"]

@@ -338,6 +338,7 @@ np.savez(out, x=solution.x, steps=solution.steps, **solution.history)
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["adam", "perturbed"])
 def test_kill_9_at_random_moments_ends_in_the_arrays_of_the_unbroken_run(method, tmp_path):

@@ -177,6 +177,7 @@ class LooseState(fl.State):
     rate: Any
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_second_chunk_is_the_first_one(compilations, monkeypatch):
     """Chunks of one step; `init` and `step` leave types of Python's numbers in the state."""
@@ -187,6 +188,7 @@ def test_the_second_chunk_is_the_first_one(compilations, monkeypatch):
         assert _programs.compiled_run_chunk._cache_size() == size + 1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_function_is_traced_once():
     traces = []

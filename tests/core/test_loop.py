@@ -105,6 +105,7 @@ class Walked(fl.State):
 # --- the loop ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("solver", [sgd(), Bare(ETA), Measuring(ETA, 0.0)], ids=["optimizer", "bare", "measuring"])
 def test_gradient_descent_is_the_numpy_loop(solver, dtype):
@@ -232,6 +233,7 @@ def test_a_point_lost_between_two_looks_is_no_answer():
     assert inside.value == -200
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("every", [None, 1, 1000], ids=["pass", "each", "never"])
 @pytest.mark.may_diverge
@@ -530,6 +532,7 @@ SOLVERS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SOLVERS)
 def test_inside_jit_is_outside(name):

@@ -104,6 +104,7 @@ RUNS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_the_length_of_chunks_changes_no_bit(name, monkeypatch):
@@ -372,6 +373,7 @@ print(solution.status.name, bool((solution.x == solution.steps).all()), flush=Tr
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_real_ctrl_c_gives_back_a_solution():
     environment = {**os.environ, "JAX_PLATFORMS": "cpu"}

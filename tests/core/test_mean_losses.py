@@ -36,6 +36,7 @@ PROBLEMS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", LIBRARIES)
 @pytest.mark.parametrize("kind", PROBLEMS)
 def test_a_mean_takes_the_steps_of_its_rows_and_has_their_exact_value(kind, library):
@@ -67,6 +68,7 @@ def test_a_method_that_needs_single_rows_refuses_a_mean(library):
         fl.minimize(problem, start, fl.descent.adadagrad(0.1), steps=2, key=0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_the_levels_of_a_bilevel_problem_may_return_rows(library):

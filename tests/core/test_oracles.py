@@ -111,6 +111,7 @@ print(*{float(value(np.ones(2_000_000, np.float32))) for _ in range(30)})
 VALLEY = fl.Oracles(rosen, rosen_der)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_runs_sweeps_and_transformed_runs_agree(x64):
     starts = np.array([[-1.2, 1.0], [0.0, 0.0]])

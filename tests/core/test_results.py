@@ -70,6 +70,7 @@ def test_many_fits_keep_their_labels_and_notice_a_change(reload):
     assert loaded[fits.labels[1]].predict(3.0) == pytest.approx(6, abs=0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_variational_fit_is_judged_on_its_own_data(reload):
     import numpyro

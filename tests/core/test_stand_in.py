@@ -175,6 +175,7 @@ def test_a_run_with_a_module_resumes_with_its_bits_and_shows_modules_to_its_call
     assert type(seen[-1]) is nn.Linear
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_dataset", [False, True])
 def test_adadagrad_does_not_pass_a_module_once_for_each_example(is_dataset):
     passes = []

@@ -45,6 +45,7 @@ def test_lanes_are_single_runs(x64):
         np.testing.assert_allclose(swept.value[i], alone.value, rtol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_lane_does_not_depend_on_the_others(dtype):
     x0 = rosenbrock(10).start(jax.random.key(0))
@@ -73,6 +74,7 @@ print("equal")
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_without_fused_multiply_add_the_bits_are_those_of_minimize(monkeypatch):
     monkeypatch.setenv("XLA_FLAGS", "--xla_cpu_max_isa=AVX")
@@ -128,6 +130,7 @@ def test_a_diverging_lane_stops_alone_at_its_last_finite_point(x64):
     assert np.isfinite(swept.value).all()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_minibatches_and_records_between_passes(x64):
     rng = np.random.default_rng(0)

@@ -56,6 +56,7 @@ def torch_poisson_losses(w, batch):
     return log_rates.exp() - batch[1] * log_rates
 
 
+@pytest.mark.extended
 @slow
 @pytest.mark.parametrize("kind", SPARSE)
 def test_the_rows_of_a_finite_sum_may_be_sparse(kind):
@@ -79,6 +80,7 @@ def test_a_sparse_matrix_in_args_keeps_exact_derivatives(kind):
     assert solution.success and len(calls) < 20
 
 
+@pytest.mark.extended
 @slow
 @pytest.mark.parametrize("kind", ["integer coo_matrix", "padded BCOO", "COO tensor", "CSR tensor"])
 def test_a_loss_in_pytorch_gets_sparse_tensors(kind, torch):
@@ -105,6 +107,7 @@ def uneven_rows():
     return dense, COUNTS
 
 
+@pytest.mark.extended
 @slow
 @pytest.mark.parametrize("kind", ["matrix", "vmap", "batched", "PyTorch"])
 def test_sparse_minibatches_are_the_dense_ones(kind):
@@ -165,6 +168,7 @@ def test_one_frame_is_a_matrix_and_another_has_names(frame):
     assert problem.value(np.array([1.0, 0.0])) == pytest.approx(2 + 2 + 1 + 1)
 
 
+@pytest.mark.extended
 @slow
 @pytest.mark.parametrize("solver", [None, SGD])
 @pytest.mark.parametrize("library", ["JAX", "PyTorch"])

@@ -592,6 +592,7 @@ LOSSES_OF_FLOAT64 = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("losses", LOSSES_OF_FLOAT64)
 @pytest.mark.parametrize("kind", ["workers", "default solver", "clients", "stream", "train", "train on loaders"])
 def test_workers_get_float64_data_unrounded_if_the_loss_takes_them(kind, losses):

@@ -51,6 +51,7 @@ def double(point):
 # --- the real view --------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @QUICK
 @hypothesis.given(points())

@@ -291,6 +291,7 @@ def test_batches_may_have_other_lengths_text_and_numbers(x64):
     assert found.loss.value == pytest.approx(np.mean([wells(np.ones(3), batch["rows"]) for batch in data]))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_rate_far_too_low_is_named():
     slow = optax.sgd(1e-5)

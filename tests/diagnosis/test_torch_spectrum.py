@@ -64,6 +64,7 @@ def assert_covers(found, matrix):
     assert abs(found.trace.value - true.sum()) < 3 * found.trace.error
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", [convolutional, attention_with_tied_and_frozen_weights])
 def test_the_errors_cover_the_dense_hessian_of_a_shuffling_loader_with_a_short_last_batch(make):
     model, data, _ = trained(make)

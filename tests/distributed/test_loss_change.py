@@ -100,6 +100,7 @@ def test_a_rare_class_with_huge_losses_cannot_hide_in_the_noise(restart):
     assert ratios.max() < 0.6 and successes.mean() > 0.9
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_run_that_is_too_noisy_to_judge_says_what_to_do():
     def run(size, epsilon):
@@ -111,6 +112,7 @@ def test_a_run_that_is_too_noisy_to_judge_says_what_to_do():
     assert run(2000, 3.0).success and run(100, 100.0).success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"restart": 2}, {"noise_by": "each"}, {"sample_rate": 0.5}, {"local_steps": 2}])
 def test_clipped_gradients_that_cancel_at_a_high_loss_are_no_success(options):

@@ -180,6 +180,7 @@ def test_a_fit_in_blocks_is_the_fit_of_all_points(monkeypatch):
     assert found.uncertainty.covariance == pytest.approx(covariance, rel=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_compiled_runs_tell_an_inflection_and_a_flat_slope_from_a_minimum():
     def solve(weights):

@@ -95,6 +95,7 @@ def test_a_flat_end_is_no_success_under_vmap(kind, x64):
     assert solutions.success.tolist() == [False, True]
 
 
+@pytest.mark.extended
 def test_collinear_columns_an_unused_variable_and_a_quartic_keep_their_success_inside_jit(x64):
     prices = 1e6 * (np.arange(40) % 2 + 1 + noise(40))
 
@@ -156,6 +157,7 @@ def test_a_dead_component_finds_data_whose_range_is_narrow(second_log_rate):
     np.testing.assert_allclose(np.sort(np.exp(solution.x[2:])), [200, 300], rtol=0.02)
 
 
+@pytest.mark.extended
 def test_a_dead_component_is_no_success_inside_jit(x32):
     solution = jax.jit(lambda start: fl.minimize(poisson_mixture, start))(jnp.array([0.0, 0.0, 0.0, 5.0]))
     assert not solution.success or solution.value < 1200
@@ -218,6 +220,7 @@ def test_a_valley_that_float32_cannot_follow_is_no_success_under_vmap(x32, model
     assert solutions.success.tolist() == (solutions.value < 0.2).tolist()
 
 
+@pytest.mark.extended
 def test_a_decay_that_has_become_a_constant_is_no_success_under_vmap(x32):
     times = np.linspace(1, 10, 30)
 
@@ -272,6 +275,7 @@ def test_an_orthogonal_layer_that_crosses_a_jump_is_no_success():
     assert not solution.success or solution.value == pytest.approx(-11, rel=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("num_factors", [3, 4])
 def test_a_flat_saddle_is_left_inside_jit_and_vmap(num_factors):
     def solve(start):
@@ -293,6 +297,7 @@ HARMLESS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("name", HARMLESS)
 def test_a_flat_direction_with_a_reason_keeps_its_success(route, name):
@@ -347,6 +352,7 @@ def clusters(num_clusters, dimension):
     return loss, loss(points.mean(axis=1))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("route", "shape"), [("jax", (2, 2)), ("numpy", (2, 2)), ("jax", (3, 20))])
 def test_a_center_of_k_means_that_was_dead_from_the_start_gets_its_cluster(route, shape):
     loss, least = clusters(*shape)
@@ -356,12 +362,14 @@ def test_a_center_of_k_means_that_was_dead_from_the_start_gets_its_cluster(route
     assert solution.value == pytest.approx(least)
 
 
+@pytest.mark.extended
 def test_a_dead_center_of_k_means_is_no_success_under_vmap(x32):
     loss, _ = clusters(2, 2)
     starts = jnp.array([[[0.0, 0], [1, 1]], [[80, 65], [50, 50]]])
     assert jax.vmap(lambda start: fl.minimize(loss, start).success)(starts).tolist() == [False, True]
 
 
+@pytest.mark.extended
 def test_a_dead_unit_keeps_its_success_inside_jit_although_it_could_lower_the_value(x64):
     y = TIMES + np.maximum(TIMES - 5, 0) + noise(40)
 
@@ -430,6 +438,7 @@ def test_a_separated_class_is_no_success_under_vmap_although_newtons_step_leaves
     assert not jax.vmap(solve)(jnp.array([draw_features(seed) for seed in (2, 6, 7)])).any()
 
 
+@pytest.mark.extended
 def test_peanos_saddle_is_no_success_under_vmap_but_a_level_parabola_is(x32):
     def solve(factor):
         return fl.minimize(lambda p: (p[1] - p[0] ** 2) * (p[1] - factor * p[0] ** 2), jnp.zeros(2)).success
@@ -441,6 +450,7 @@ def peano(p, factor):
     return 1 + (p[1] - p[0] ** 2) * (p[1] - factor * p[0] ** 2)
 
 
+@pytest.mark.extended
 def test_peanos_saddle_is_no_success_under_vmap_beside_a_kink(x64):
     def solve(factor):
         return fl.minimize(lambda p: peano(p, factor) + optax.huber_loss(p[2] - TIMES).mean(), jnp.zeros(3)).success
@@ -483,6 +493,7 @@ def test_a_separated_class_is_no_success_under_vmap_with_constraints_or_a_kink(x
     assert jax.vmap(solve)(jnp.array([separated, overlapping])).tolist() == [False, True]
 
 
+@pytest.mark.extended
 def test_a_repeated_eigenvalue_keeps_its_success_on_the_sphere_under_vmap(x32):
     sphere = NonlinearConstraint(lambda x: x @ x, 1, 1)
 
@@ -503,6 +514,7 @@ def test_a_time_constant_of_one_finds_a_decay_in_other_units(unit, route):
     np.testing.assert_allclose(solution.x, [5, 2 * unit, 1], rtol=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("unit", [1e-7, 1e-19, 1e9])
 def test_a_peak_with_a_width_of_one_ends_at_a_minimum_among_data_in_other_units(unit, route):
@@ -513,6 +525,7 @@ def test_a_peak_with_a_width_of_one_ends_at_a_minimum_among_data_in_other_units(
     assert 0.1 < abs(solution.x[2]) / unit < 10
 
 
+@pytest.mark.extended
 def test_a_peak_far_wider_than_the_data_is_no_success_under_vmap(x32):
     y = peak([5, 3, 0.7, 1], TIMES, np) + noise(40)
 
@@ -619,6 +632,7 @@ def test_a_position_and_a_rate_in_other_units_do_not_succeed_as_a_constant(heigh
     assert not solution.success or squares <= height**2 * np.sum(noise(40) ** 2)
 
 
+@pytest.mark.extended
 def test_a_peak_outside_the_data_is_no_success_in_jit_beside_hundreds_of_variables(x64):
     y = peak([5, 550, 12, 1], WAVELENGTHS, np) + noise(151)
 
@@ -630,6 +644,7 @@ def test_a_peak_outside_the_data_is_no_success_in_jit_beside_hundreds_of_variabl
     assert solve(jnp.ones(300).at[1:3].set(jnp.array([545.0, 10])))
 
 
+@pytest.mark.extended
 def test_a_rotated_saddle_among_hundreds_of_variables_is_no_success_in_jit(x32):
     rotation, _ = np.linalg.qr(np.random.default_rng(0).standard_normal((250, 250)))
 
@@ -744,6 +759,7 @@ def test_factors_that_hide_tiny_data_in_their_rounding_errors_are_no_success(x32
         assert solve(unit * matrix, factors)[0]
 
 
+@pytest.mark.extended
 def test_a_function_that_ignores_its_scale_keeps_its_success_under_vmap(x32):
     matrices = np.random.default_rng(0).normal(size=(4, 5, 5))
     matrices += matrices.mT
@@ -752,6 +768,7 @@ def test_a_function_that_ignores_its_scale_keeps_its_success_under_vmap(x32):
     np.testing.assert_allclose(solution.value, np.linalg.eigvalsh(matrices)[:, 0], rtol=1e-5)
 
 
+@pytest.mark.extended
 def test_the_probes_of_a_large_regular_minimum_in_jit_are_finite(x32):
     points = []
 
@@ -764,6 +781,7 @@ def test_the_probes_of_a_large_regular_minimum_in_jit_are_finite(x32):
     assert points and all(np.isfinite(point).all() for point in points)
 
 
+@pytest.mark.extended
 def test_a_deep_linear_network_leaves_zero_in_jit(x32):
     target = np.random.default_rng(0).standard_normal((8, 8))
     solve = jax.jit(lambda start: fl.minimize(lambda w: jnp.sum((w[0] @ w[1] @ w[2] @ w[3] - target) ** 2), start))
@@ -847,6 +865,7 @@ def test_a_width_that_the_fit_determines_is_not_scaled_although_the_first_height
     assert max(widths) < 1e5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("route", [*ROUTES, "jit"])
 def test_a_peak_outside_tiny_data_is_no_exact_fit(route, x64):
     y = 1e-12 * (peak([5, 550, 12, 1], WAVELENGTHS, np) + noise(151))
@@ -874,6 +893,7 @@ def fit_in_jit(model, times, start):
     return jax.jit(lambda y: fl.minimize(lambda p: jnp.sum((model(p, times, jnp) - y) ** 2), jnp.array(start)))
 
 
+@pytest.mark.extended
 def test_an_offset_does_not_excuse_an_exponential_that_has_become_a_line_in_jit(x32):
     def decay(p, t, xp):
         return p[0] * xp.exp(-p[1] * t) + p[2]
@@ -914,6 +934,7 @@ def test_small_entries_do_not_make_the_symmetry_of_large_factors_a_valley_in_jit
         assert solve(matrix, random.normal(size=(20, 1)))[0]
 
 
+@pytest.mark.extended
 def test_a_step_that_has_left_the_data_is_no_success_in_jit(x32):
     def step(p, t, xp):
         return p[0] / (1 + xp.exp(-p[1] * (t - p[2]))) + p[3]
@@ -934,6 +955,7 @@ def two_decays(p, t, xp):
     return p[0] * xp.exp(-p[1] * t) + p[2] * xp.exp(-p[3] * t) + p[4]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("model", "times", "start", "shapes"),
     [
@@ -964,6 +986,7 @@ def test_a_fit_that_stalls_in_a_narrow_valley_is_no_success_in_jit(x32, model, t
     assert num_successes >= len(shapes)
 
 
+@pytest.mark.extended
 def test_a_robust_fit_that_stalls_without_large_variables_is_no_success_in_jit(x32):
     @jax.jit
     def solve(y):
@@ -975,6 +998,7 @@ def test_a_robust_fit_that_stalls_without_large_variables_is_no_success_in_jit(x
     assert all(solution.value < 1e-10 for solution in solutions if solution.success)
 
 
+@pytest.mark.extended
 def test_a_peak_that_an_offset_has_thrown_out_of_the_data_is_no_success_in_jit(x32):
     def peak(p, t, xp):
         return p[0] * xp.exp(-0.5 * ((t - p[1]) / p[2]) ** 2) + p[3]
@@ -986,6 +1010,7 @@ def test_a_peak_that_an_offset_has_thrown_out_of_the_data_is_no_success_in_jit(x
         assert not solution.success or abs(solution.x[1]) < 10
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_hinge_that_begins_outside_of_the_data_is_moved_to_them():
     t = np.arange(40.0)
@@ -994,6 +1019,7 @@ def test_a_hinge_that_begins_outside_of_the_data_is_moved_to_them():
     assert solution.value < 0.5 * np.sum((y - y.mean()) ** 2)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", [lambda u: 1 - u**2, lambda u: 1 - abs(u)], ids=["parabola", "triangle"])
 def test_a_peak_of_finite_width_does_not_stay_outside_of_the_data(shape):
@@ -1023,6 +1049,7 @@ def test_a_global_minimum_of_a_numpy_function_keeps_its_size_beyond_float32(x32)
     assert solution.success and solution.x[0] == pytest.approx(2e50)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [5, 6])
 def test_a_decay_on_a_huge_offset_does_not_end_as_a_line(x64, seed):
     times = np.linspace(0, 100, 40)
@@ -1082,6 +1109,7 @@ def draw_one_separated_class(seed, margin, has_timestamps):
     return np.column_stack([rows, np.ones(240)]), np.eye(4)[np.where(distances > 0, 3, others)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("seed", "margin", "has_timestamps"), [(3, 1e-4, False), (0, 1e-2, True), (3, 1e-2, True)])
 def test_a_class_that_is_separated_by_a_thin_margin_or_on_timestamps_is_no_success(x64, seed, margin, has_timestamps):
     data = draw_one_separated_class(seed, margin, has_timestamps)
@@ -1253,6 +1281,7 @@ def test_a_robust_numpy_parabola_of_julian_days_does_not_succeed_as_a_line(x64):
     assert not solution.success or solution.value == pytest.approx(least, rel=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("p0", [None, [1, 1, 1]])
 def test_a_logistic_curve_of_exponential_growth_is_no_successful_fit(p0):
     times = np.linspace(0.2, 6, 35)

@@ -110,6 +110,7 @@ FORMS_OF_EXP = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", FORMS_OF_EXP)
 def test_each_kind_of_operation_is_widened(form):
     years = YEARS.copy()
@@ -182,6 +183,7 @@ def test_the_rounding_errors_of_collinear_columns_are_not_fitted():
     assert solution.success and np.abs(solution.x).max() < 100
 
 
+@pytest.mark.extended
 def test_a_size_that_runs_away_stops_where_float32_still_computes_the_loss():
     counts = np.random.default_rng(2).binomial(20, 0.15, 300)
 

@@ -107,6 +107,7 @@ def test_rows_that_interact_only_at_the_end_are_joined_and_resume(starts, tmp_pa
     assert torch.equal(first.x, resumed.x)
 
 
+@pytest.mark.extended
 def test_a_batch_size_in_jax_does_not_change_the_answer():
     problem = fl.FiniteSum(late_lag_losses(jnp), lagged_rows(300_000), batch_size=64)
     solution = fl.minimize(problem, np.zeros(2))
@@ -127,6 +128,7 @@ for second_column in lambda x: jnp.roll(x, 1), jnp.square:
 """
 
 
+@pytest.mark.extended
 def test_sharded_rows_are_joined_only_if_they_interact(child_environment):
     environment = child_environment | {"JAX_NUM_CPU_DEVICES": "2"}
     done = subprocess.run([sys.executable, "-c", SHARDED_FIT], env=environment, capture_output=True, text=True)

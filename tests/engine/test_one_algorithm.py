@@ -78,6 +78,7 @@ def test_a_resumed_run_does_not_repeat_its_work_and_knows_other_functions(tmp_pa
             fl.minimize(**{"problem": loss, "x0": np.zeros(6), "checkpoint": tmp_path / "parts"} | change)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_compiled_solver_scales_many_variables(x64):
     found = jax.jit(lambda x: fl.minimize(stiff, x))(np.zeros(300))

@@ -162,6 +162,7 @@ def test_parts_that_lose_nothing_leave_a_rule_as_it_is(library, name):
     assert_allclose(weights_of(train(library, RULES[name](**parts))), weights_of(plain), atol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["scaffold", "fed_speed"])
 @pytest.mark.parametrize("codec", [fd.TopK(2), FEEDBACK], ids=["lossy", "feedback"])
@@ -170,6 +171,7 @@ def test_corrected_rules_reach_the_optimum_through_a_codec(name, codec):
     assert_allclose(train("jax", RULES[name](codec=codec, sampled=4), rounds=1500).x, optimum, atol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["scaffold", "fed_speed"])
 def test_corrected_rules_end_where_the_aggregate_of_the_gradients_vanishes(name):
@@ -182,6 +184,7 @@ def composed(**options):
     return ff.scaffold(STEP, local_steps=2, sampled=5, codec=FEEDBACK, aggregator=fd.ClippedMean(), **options)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @libraries
 def test_a_resumed_run_keeps_its_errors_and_sums(library, tmp_path):
@@ -315,6 +318,7 @@ class AddsInPlace(ff.FedAvg):
         return jax.tree.map(lambda start, end: -negated_change(start, end), context.x, y), None
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "is_in_pytorch"),
@@ -330,6 +334,7 @@ def test_an_own_rule_runs_in_pytorch_if_it_can(rule, is_in_pytorch):
     assert_allclose(weights_of(fit), train("jax", rule).x, atol=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_own_rule_that_began_in_jax_resumes_there(tmp_path, monkeypatch):
     rule = ServerMomentum.from_options(STEP, momentum=0.5)

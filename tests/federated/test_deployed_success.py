@@ -64,6 +64,7 @@ def as_callback(function):
     return loss
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("held_out", [0.2, 0])
 @pytest.mark.parametrize("library", ["jax", "torch"])
 def test_a_lower_loss_on_noise_is_no_success(library, held_out):
@@ -76,6 +77,7 @@ def test_a_lower_loss_on_noise_is_no_success(library, held_out):
     assert fit.success and "constant" not in answers
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", ["jax", "torch"])
 def test_nodes_with_one_class_each_are_judged_by_a_common_constant(library):
     def cross_entropy(scores, labels):
@@ -141,6 +143,7 @@ def test_k_means_with_an_empty_cluster_is_no_success():
     assert train_from(X[:2]).success
 
 
+@pytest.mark.extended
 def test_a_private_run_is_no_success_since_the_nodes_compare_no_constant():
     loss, model = linear("jax", 1, squares, squares)
     fit, _, _ = run(loss, model, X, NOISE, method=fd.diff2(1.0, rounds=4))
@@ -184,6 +187,7 @@ def test_a_network_on_loaders_succeeds_only_by_a_second_loader():
     assert fit.losses[0] == pytest.approx(loss(fit.x, (held_out, held_out[:, :3].sum(1))).mean().item(), rel=1e-4)
 
 
+@pytest.mark.extended
 def test_nodes_with_one_class_each_fit_a_common_constant_without_a_derivative():
     loss = as_callback(lambda w, inputs, labels: np.logaddexp(0, (1 - 2 * labels) * (inputs @ w[1:] + w[0])))
 
@@ -214,6 +218,7 @@ def test_a_node_tells_nothing_about_a_constant_on_few_rows(library, is_held_out)
         server.send_to_clients(request)
 
 
+@pytest.mark.extended
 def test_small_nodes_expose_a_network_that_memorizes():
     loss, _ = linear("torch", 1, squares, squares)
     nn = pytest.importorskip("torch").nn
@@ -235,6 +240,7 @@ def test_the_deviation_leaves_out_no_single_row():
     assert spread(NOISE[:101]) == pytest.approx(np.std(NOISE[:101] ** 2), rel=1e-5)
 
 
+@pytest.mark.extended
 def test_noise_is_no_success_for_a_loss_without_a_derivative():
     loss = as_callback(lambda w, inputs, targets: squares(inputs @ w[1:] + w[0], targets))
     model = np.zeros((4, 1), np.float32)
@@ -243,6 +249,7 @@ def test_noise_is_no_success_for_a_loss_without_a_derivative():
     assert run(loss, model, X, NOISE + 3 * X[:, 0], method=fed_zo(0.1, local_steps=20))[0].success
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_deployed", [True, False])
 def test_noise_is_no_success_for_a_loss_in_numpy(is_deployed):
     def loss(weights, batch):

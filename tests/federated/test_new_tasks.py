@@ -44,6 +44,7 @@ def jax_errors(weights, batch):
     return (jnp.tanh(batch[0] @ weights[0]) @ weights[1] + weights[2] - batch[1][:, None])[:, 0] ** 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", ["jax", "torch"])
 def test_the_baseline_of_a_regression_is_the_mean_of_the_training_targets(library):
     weights = [np.eye(3), np.ones((3, 1)), np.zeros(1)]
@@ -53,6 +54,7 @@ def test_the_baseline_of_a_regression_is_the_mean_of_the_training_targets(librar
     assert not fit.success and "a constant prediction" in fit.shortfalls[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", ["jax", "torch"])
 @pytest.mark.parametrize("are_inputs_first", [True, pytest.param(False, marks=pytest.mark.extended)])
 def test_the_baseline_tells_inputs_from_targets_if_the_first_table_is_narrower(library, are_inputs_first):
@@ -114,6 +116,7 @@ def test_private_regression_by_default_is_near_a_plain_step_size():
     assert error(fd.diff2(epsilon=8)) < 1.15 * error(fd.diff2(0.5, epsilon=8))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("method", "rounds"), [(fed_speed, 10), (fd.co2, 12)])
 def test_default_steps_learn_targets_far_from_zero(method, rounds):
     assert train(squared_errors, perceptron(3, 1), CLIENTS, method(), rounds=rounds).success

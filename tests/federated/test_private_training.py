@@ -91,6 +91,7 @@ def test_default_steps_that_end_far_from_the_targets_are_no_success():
     assert run(2).success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("means", [[1993.0], [8.0, -100.0]])
 def test_a_private_network_learns_targets_far_from_zero(means):
@@ -119,6 +120,7 @@ def regression(slope, size=2000):
     return features, 1.5 + slope * features[:, 0] + random.standard_normal(size, np.float32)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_private_model_that_has_learned_only_the_constant_is_no_success():
     def run(slope, **options):

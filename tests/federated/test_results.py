@@ -45,6 +45,7 @@ def test_noise_is_no_success_if_a_final_relu_is_off_at_the_mean_input(torch):
     assert fit.baseline == pytest.approx(9, rel=0.25) and not fit.success
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("last_biases", [(-50, -50), (1, -50)], ids=["off", "one off"])
 @pytest.mark.parametrize("library", ["jax", "torch"])
 def test_the_baseline_does_not_depend_on_the_initial_weights(library, last_biases, request):
@@ -73,6 +74,7 @@ def test_a_network_that_memorizes_noise_is_no_success(torch):
     assert not fit.success and "held-out" in fit.shortfalls[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("held_out", [None, 0])
 @pytest.mark.parametrize("library", ["jax", "torch"])
 def test_a_linear_model_must_gain_more_than_its_weights_explain(library, held_out, request):
@@ -91,6 +93,7 @@ def test_a_linear_model_must_gain_more_than_its_weights_explain(library, held_ou
     assert run(noise + inputs[:, :1]).success
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", ["jax", "torch"])
 def test_the_additive_constant_of_a_log_likelihood_hides_no_gain(library, request):
     rng = np.random.default_rng(0)
@@ -123,6 +126,7 @@ def test_a_slight_gain_on_a_few_held_out_rows_is_no_success(torch):
     assert fit.mean_loss < fit.baseline and not fit.success
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("width", "reason"), [(2, "chance"), (64, "memorize")])
 def test_a_network_that_fits_noise_in_loaders_is_no_success(width, reason, torch):
     rng = np.random.default_rng(0)
@@ -141,6 +145,7 @@ def test_a_network_that_fits_noise_in_loaders_is_no_success(width, reason, torch
     assert run(inputs[:, 0], held_out=[[new_inputs, new_inputs[:, 0]]] if reason == "memorize" else None).success
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", ["arrays", "endless"])
 @pytest.mark.parametrize("library", ["jax", "torch"])
 def test_memorized_noise_is_no_success_without_held_out_rows(library, form, request):
@@ -165,6 +170,7 @@ def test_the_rows_of_a_short_loader_count_once(torch):
     assert run(noise[:, 0] + inputs[:, 0]).success
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("held_out", [0.2, 0])
 def test_the_targets_of_one_table_must_depend_on_its_inputs(held_out):
     inputs = X + 30 * X[:, :1]  # Shuffling such correlated inputs would raise the loss of any fit.
@@ -179,6 +185,7 @@ def test_the_targets_of_one_table_must_depend_on_its_inputs(held_out):
     assert run(NOISE[:, 0] + 3 * X[:, 0]).success
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "kind",
     ["whole features", "frozen base", pytest.param("small clients", marks=pytest.mark.extended), "one class each"],
@@ -210,6 +217,7 @@ def unsupervised_loss(kind, namespace, weights, rows):
     return distances[:, 0] if kind == "mean" else namespace.amin(distances, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["mean", "PCA", "k-means"])
 @pytest.mark.parametrize("library", ["jax", "torch"])
 def test_an_unsupervised_model_succeeds_only_if_it_is_trained(library, kind, request):
@@ -233,6 +241,7 @@ def test_an_unsupervised_model_succeeds_only_if_it_is_trained(library, kind, req
     assert trained.success and trained.mean_loss == pytest.approx(minimum, rel=0.15)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("start", ["far", "equal", "rows"])
 @pytest.mark.parametrize(("library", "is_transposed"), [("jax", False), ("jax", True), ("torch", False)])
 def test_k_means_with_an_empty_cluster_is_no_success(library, is_transposed, start, request):
@@ -255,6 +264,7 @@ def test_k_means_with_an_empty_cluster_is_no_success(library, is_transposed, sta
         assert "empty cluster" in fit.shortfalls[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("layout", ["list", "flat", "flat columns"])
 def test_an_empty_cluster_is_found_in_any_layout_of_the_centers(layout):
     rows = np.tile(np.eye(4, 6, dtype=np.float32), (75, 1))
@@ -289,6 +299,7 @@ def test_a_random_autoencoder_that_beats_shuffled_rows_is_no_success(torch):
     assert run(0.1).success
 
 
+@pytest.mark.extended
 def test_a_mean_needs_no_gain():
     assert train(lambda mean, rows: (mean - rows) ** 2, 0.0, [NOISE[:, 0]]).success
     assert train(lambda mean, rows: ((mean - rows) ** 2).sum(1), np.zeros(6), [X]).success
@@ -333,6 +344,7 @@ def test_a_short_run_of_a_large_model_is_compared_with_its_own_predictions(torch
     assert run(2 * inputs[:, :1]).success
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", ["jax", "torch"])
 def test_tokens_with_masks_must_beat_the_frequencies_of_their_labels(library, request):
     rng = np.random.default_rng(0)
@@ -360,6 +372,7 @@ def test_tokens_with_masks_must_beat_the_frequencies_of_their_labels(library, re
     assert run(1 + (rng.integers(4, size=(200, 1)) + np.arange(6)) % 4).success
 
 
+@pytest.mark.extended
 def test_held_out_rows_may_have_more_bits_than_the_training_rows(torch):
     inputs = np.random.default_rng(0).standard_normal((64, 3))
     targets = inputs[:, :1]
@@ -380,6 +393,7 @@ def test_more_weights_than_rows_succeed_by_held_out_rows(torch):
     assert train(mean_square, model, [(inputs, inputs[:, :1].abs())], fed_avg(0.03), rounds=10).success
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("classes", "clients", "sampled"), [(10, 20, 5), (70, 70, 35)])
 def test_the_baseline_of_sampled_loaders_knows_the_classes_of_all(torch, classes, clients, sampled):
     def loss(model, batch):
@@ -392,6 +406,7 @@ def test_the_baseline_of_sampled_loaders_knows_the_classes_of_all(torch, classes
     assert fit.baseline == pytest.approx(math.log(classes), rel=0.02) and not fit.success
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "bytes_per_round"),
     [(fed_avg(0.001, local_steps=1), 6 * 4), (fd.topk_sparsified(0.001, density=1 / 6), 4 + 4)],
@@ -407,6 +422,7 @@ def test_bytes_are_those_of_an_average_client_up_to_the_last_round(method, bytes
     assert float(printed[0]) == pytest.approx(15 * bytes_per_round / 1e6)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", ["jax", "torch"])
 def test_the_last_record_is_that_of_a_longer_run(library, request):
     loss, model = squares, np.zeros(6, np.float32)
@@ -423,6 +439,7 @@ def test_the_last_record_is_that_of_a_longer_run(library, request):
         np.testing.assert_allclose(short[name], long[name][[0, 2, 3]], rtol=1e-6)
 
 
+@pytest.mark.extended
 def test_a_gain_that_was_not_measured_raises_no_warning_about_the_data():
     inputs = np.random.default_rng(0).standard_normal((32, 24), np.float32)
     inputs[:, 0] *= 1e-6
@@ -431,6 +448,7 @@ def test_a_gain_that_was_not_measured_raises_no_warning_about_the_data():
     assert any("units" in warning for warning in fit.warnings)
 
 
+@pytest.mark.extended
 def test_a_gaussian_whose_width_has_covered_for_its_mean_is_no_success():
     def loss(weights, rows):
         return (0.5 * ((rows - weights[0]) / jax.numpy.exp(weights[1])) ** 2 + weights[1]).sum(1)

@@ -84,6 +84,7 @@ def stream(loss, loader, folder):
     return fl.minimize(fl.Stream(loss, loader), network(), adam, steps=100, key=0, checkpoint=folder)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["tensors", "augmented", "opaque"])
 @pytest.mark.parametrize("train", [federate, stream])
 def test_shuffled_and_augmented_loaders_resume_and_new_data_or_a_new_loss_do_not(train, kind, tmp_path):
@@ -161,6 +162,7 @@ def test_a_method_of_ones_own_trains_on_loaders_of_images():
     assert (fit.x(x).argmax(1) == y).float().mean() > 0.9
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_module", [False, True])
 def test_a_batch_size_far_beyond_the_clients_means_all_their_rows(is_module):
     rows = INPUTS.numpy(), INPUTS.numpy() @ np.float32([1, 2])

@@ -153,6 +153,7 @@ def test_a_rule_takes_the_same_steps_in_both_libraries(name):
     assert ours.calls.as_dict() == theirs.calls.as_dict()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", METHODS)
 def test_real_nodes_with_dropout_end_where_the_simulation_does(name):
     start = network(torch.nn.Dropout(0.5), torch.nn.Linear(4, 6), torch.nn.Linear(6, 4))

@@ -13,6 +13,7 @@ data = torch.utils.data
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("form", "options"), [("tensors", {}), ("loaders", {"sample_rate": 0.2, "restart": 2})])
 def test_a_small_network_learns_when_the_noise_is_slight(form, options):
     torch.manual_seed(0)
@@ -106,6 +107,7 @@ def test_each_example_has_a_loss_of_its_own(has_branch):
     np.testing.assert_allclose(losses, rows.sum(1) ** 2, atol=1e-6)
 
 
+@pytest.mark.extended
 def test_a_module_that_is_worse_than_its_start_is_no_success():
     torch.manual_seed(0)
     rows = 100 + 10 * torch.randn(2000, 2), (torch.rand(2000) < 0.2).float()

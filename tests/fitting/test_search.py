@@ -55,6 +55,7 @@ def test_a_line_too_weak_to_be_seen_stays_at_its_start():
     assert hinted.x == local.x and fl.fit(peak, X, y, fixed={"s": 3}).chi2 < hinted.chi2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("count", [4, pytest.param(50, marks=pytest.mark.slow)])
 def test_one_start_for_spectra_whose_peak_moves(count):
     places = np.r_[20, 40, 62, 80, np.linspace(48, 52, count - 4)]

@@ -136,6 +136,7 @@ def test_a_numpy_function_stays_within_its_calls(options):
         assert found.certificate.verdict is fl.Verdict.LOCAL_MINIMUM
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", ["time", "memory", "Ctrl-C"])
 @pytest.mark.usefixtures("long_call")

@@ -86,6 +86,7 @@ def test_a_function_applied_at_an_index():
     assert found.lower_bound <= 0.37**2 - 2 + 1e-9, f"{found.certificate.verdict}: {found.proof}"
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_fit_to_millivolts_is_global_only_at_the_right_frequency():
     """The loss is 0 at (0.001, 5.3), and about 5e-7 with no model at all."""
@@ -121,6 +122,7 @@ def test_the_gap_depends_neither_on_units_nor_on_a_far_corner(height):
     np.testing.assert_allclose(gaps, gaps[0], rtol=0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "constraints"),
@@ -139,6 +141,7 @@ def test_a_minimum_of_zero_is_proved(function, constraints):
 DATA = np.random.default_rng(0).normal(np.repeat([-1.5, 1.0], 10), 0.6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["logarithms", "weights"])
 def test_the_likelihood_of_a_mixture_is_proved(form):

@@ -11,6 +11,7 @@ from fallline.inference._arma import Arma
 from fallline.inference._autoregression import Futures
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [pytest.param({}, marks=pytest.mark.slow), {"lags": 1}, {"paper": True}])
 def test_intervals_after_an_outage_cover_what_they_claim(options):
     coverages = []
@@ -75,6 +76,7 @@ def test_the_moments_allow_for_the_size_of_each_shock():
     np.testing.assert_allclose(futures.compute_total_moments(is_counted)[1], np.linalg.norm(is_counted @ effects))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("has_outage", [False, True])
 def test_intervals_of_hourly_counts_cover_the_busy_hours(has_outage):
@@ -103,6 +105,7 @@ def test_a_noisy_weekday_has_wider_intervals_and_paths_also_after_saving(lags, t
     np.testing.assert_allclose(ahead.rvs(4000).std(axis=0), ahead.std(), rtol=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_intervals_of_a_multiplicative_season_cover_the_busy_months():
     pattern = 100 * np.exp(0.25 * np.sin(2 * np.pi * np.arange(132) / 12))

@@ -163,6 +163,7 @@ def grouped_in_flax():
     return nnx.Sequential(first, nnx.tanh, nnx.Conv(24, 24, (3,), feature_group_count=3, rngs=rngs), nnx.tanh, last)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("build", "shape"), [(grouped_in_equinox, (12, 4, 1)), (grouped_in_flax, (3, 4, 12))])
 def test_a_grouped_convolution_is_narrowed(build, shape, x32):

@@ -179,6 +179,7 @@ def frozen_lake(unit):
     return Environment(lambda key: (jax.nn.one_hot(0, 16), jnp.zeros(2, int)), step, 4, 100)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.optimized
 @pytest.mark.parametrize(("hidden", "unit"), [(None, 1.0), pytest.param((32,), 1e-3, marks=pytest.mark.extended)])

@@ -33,6 +33,7 @@ def test_bounds_equations_and_inequalities_together(x64):
     assert "active: x[0] (multiplier 1.1)" in str(found)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_projections_on_the_simplex(x64):
     """One call for many points, as SciPy's SLSQP finds them one at a time."""
@@ -127,6 +128,7 @@ def test_the_units_of_the_objective_do_not_matter(x64):
         np.testing.assert_allclose(found.x, [1, 0], atol=1e-7)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_members_of_a_batch_that_newtons_method_fails_on_reach_a_minimum_too(x64):
     """The second start is a maximum, the third leads to one, and at the last the equation has no slope."""
@@ -149,6 +151,7 @@ def test_a_budget_ends_the_first_step_beyond_it_also_after_a_checkpoint(x64, tmp
     np.testing.assert_array_equal(resumed.x, whole.x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_without_a_certificate_only_minima_have_converged_in_32_bits():
     """All minima are at (±1, ±1, ±1), or, for a constant, on the sphere through these."""

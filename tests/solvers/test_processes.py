@@ -84,6 +84,7 @@ def ranks(tmp_path_factory, child_environment):
     return results
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["unequal", "empty", "domain"])
 def test_ranks_with_any_numbers_of_rows_reach_the_minimum_of_all_rows(ranks, name):
     """Each rank has drawn another initial module. In the last case, one of them finds a trial point undefined."""

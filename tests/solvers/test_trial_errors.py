@@ -136,6 +136,7 @@ def test_a_neural_ode_in_float32_returns_its_fit():
     assert float(fl.minimize(loss, eqx.nn.MLP(1, 1, 5, 2, jax.nn.tanh, key=jax.random.key(0))).value) < 1e-4
 
 
+@pytest.mark.extended
 def test_a_trial_point_at_which_diffrax_gives_up_shortens_the_step():
     times = np.linspace(0, 10, 12)
     observed = 10 / (1 + 19 * np.exp(-0.8 * times))

@@ -209,6 +209,7 @@ def everything():
     return [fingerprint(found(**make(*variants[0]))) for make, variants in RUNS.values()]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_another_process_in_a_terminal_agrees(x32):
     """With strings hashed otherwise, and programs printed in colours."""

@@ -178,6 +178,7 @@ SINGLE_OUTPUTS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", SINGLE_OUTPUTS)
 def test_a_single_output_is_a_logit_or_a_probability(kind):

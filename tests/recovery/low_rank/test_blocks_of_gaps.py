@@ -57,6 +57,7 @@ def test_the_columns_may_have_offsets(offset, rank):
     assert relative_error(filled - offsets, sales, GAPS["block"]) < 0.08
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_short_panel_of_drifting_series_is_filled_at_a_high_rank(seed):
