@@ -1162,9 +1162,10 @@ def test_a_numpy_polynomial_of_timestamps_does_not_succeed_without_its_faintest_
     assert not solution.success or solution.value == pytest.approx(least, rel=1e-3)
 
 
-@pytest.mark.parametrize(("seed", "degree", "origin"), [(4, 2, 1.7e9), (6, 3, 2.46e6)])
-def test_a_likelihood_with_a_free_deviation_does_not_succeed_without_its_faintest_term(x64, seed, degree, origin):
-    """A far step along the faint direction makes the deviation negative, and so the loss NaN."""
+@pytest.mark.parametrize("min_deviation", [-np.inf, 1e-6])
+@pytest.mark.parametrize(("seed", "degree", "origin"), [(4, 2, 1.7e9), (6, 3, 2.46e6), (10, 3, 1.7e9)])
+def test_a_likelihood_does_not_succeed_without_its_faintest_term(x64, seed, degree, origin, min_deviation):
+    """A far step along the faint direction leaves the deviation's range, where the loss is NaN or huge."""
     random = np.random.default_rng(seed)
     centered = np.linspace(-1, 1, 60)
     y = np.polyval(random.normal(size=degree + 1) + 1, centered) + 0.1 * random.normal(size=60)
@@ -1174,7 +1175,8 @@ def test_a_likelihood_with_a_free_deviation_does_not_succeed_without_its_faintes
     def loss(p):
         return 60 * np.log(p[-1]) + 0.5 * np.sum((powers @ p[:-1] - y) ** 2) / p[-1] ** 2
 
-    solution = fl.minimize(loss, np.append(np.zeros(degree + 1), 1))
+    lower = np.append(np.full(degree + 1, -np.inf), min_deviation)
+    solution = fl.minimize(loss, np.append(np.zeros(degree + 1), 1), lower=lower)
     assert not solution.success or solution.value == pytest.approx(30 * np.log(least / 60) + 30, rel=1e-3)
 
 

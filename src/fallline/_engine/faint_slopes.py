@@ -57,14 +57,15 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
     max_steps = _MAX_ROUNDING * np.sqrt(abs(run.value) / diagonal) / problem.machine_epsilon
     moves = FeasibleMoves(problem, run.x)
     x, level = run.x, run.value
-    lowest_x, lowest_value = x, level
 
-    # Every probe counts: the last may overshoot a concave floor, or leave the domain, as by a negative variance.
+    # The last step may overshoot a concave floor, or reach a negative variance, so the earlier ones count too.
+    lower_probes: list[np.ndarray] = []
+
     def value_at(point: np.ndarray) -> float:
-        nonlocal lowest_x, lowest_value
         value = moves.value_if_feasible(point)
-        if value < lowest_value:
-            lowest_x, lowest_value = problem.clip_to_bounds(point), value
+        rounding = problem.machine_epsilon * np.sqrt(abs(run.value) * diagonal @ point**2)
+        if level - value > _MIN_GAIN_IN_NOISES * rounding + rise:
+            lower_probes.append(point)
         return value
 
     def measure_slopes(point: np.ndarray) -> np.ndarray:
@@ -78,6 +79,7 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
     curvatures[: len(flat)] = 0  # A direction counts as level until a far probe shows its curvature.
     for index in range(len(flat))[::-1][:_MAX_DIRECTIONS]:
         step = flat[index]
+        lower_probes.clear()
         while True:
             slope, curvature = fit_parabola(step)
             if curvature > rise:
@@ -91,13 +93,13 @@ def find_faint_slope(problem: HostProblem, run: Run, hessian: np.ndarray | None)
             curved = np.vstack([curved, step * np.sqrt(2 * rise / curvature)])
 
         move = -slope / np.fmax(curvature, abs(slope) / _GROWTH) * step
-        if np.isfinite(move).all():
-            for fraction in _MOVE_FRACTIONS:
-                value_at(x + fraction * move)
-        gain = level - lowest_value
-        if gain > 0 and gain > _MIN_GAIN_IN_NOISES * measure_noise(FeasibleMoves(problem, lowest_x), lowest_x - x):
-            x, level = lowest_x, lowest_value
-        lowest_x, lowest_value = x, level
+        points = [x + fraction * move for fraction in _MOVE_FRACTIONS] + lower_probes
+        if trials := [problem.clip_to_bounds(point) for point in points if np.isfinite(point).all()]:
+            values = np.nan_to_num([moves.value_if_feasible(trial) for trial in trials], nan=np.inf)
+            best = trials[np.argmin(values)]
+            gain = level - values.min()
+            if gain > 0 and gain > _MIN_GAIN_IN_NOISES * measure_noise(FeasibleMoves(problem, best), best - x):
+                x, level = best, level - gain
 
     if run.value - level > _MIN_GAIN_IN_TOLERANCES * problem.tolerance * abs(run.value):
         reason = "the loss still falls along a nearly flat direction: center and scale the data"
